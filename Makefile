@@ -51,8 +51,8 @@ BACKUP_GB ?= 10
 FUZZ_S ?= 60
 
 .PHONY: run test nightly setup format check build build-release build-sim build-clients unit clients chaos manifests dashboards \
-	sim-quick failover harness planted planted-patch chaos-ci chaos-messages selftest sim-selftest sim compare bench bench-scale k8s-test \
-	bench-peers backup-large object-store upgrade release released-data fuzz deny chart console memory
+	sim-quick sim-plans failover harness planted planted-patch chaos-ci chaos-messages selftest sim-selftest sim compare bench bench-scale \
+	k8s-test bench-peers backup-large object-store upgrade release released-data fuzz deny chart console memory
 
 setup:
 	@./setup
@@ -67,7 +67,7 @@ test: format build build-sim build-clients unit clients chaos dashboards manifes
 # have no other work, and tests run one at a time.
 nightly:
 	@JUDGE_SPEED=1 RUST_TEST_THREADS=1 $(MAKE) --no-print-directory --keep-going \
-		test failover harness chaos-ci chaos-messages selftest sim-selftest backup-large object-store fuzz deny chart \
+		test sim-plans failover harness chaos-ci chaos-messages selftest sim-selftest backup-large object-store fuzz deny chart \
 		console memory
 
 format:
@@ -119,11 +119,16 @@ dashboards: build
 	./setup prometheus
 	RAFTMQ=$(BIN)/raftmq grafana/check.sh
 
-# Seeds run twice, seeds that once failed, and more for the rest of a minute.
+# Seeds run twice, one seed of each directed plan that is not open, seeds that once failed, and more for the rest of a minute.
 sim-quick: build-sim
 	$(SIM) twice --seeds 1..3
-	$(SIM) run --budget-s 40 \
+	set -o pipefail; $(SIM) plans | awk '$$2 != "open" { print $$1 }' | xargs -t -n 1 -P 2 $(SIM) run --seeds 1 --plan
+	$(SIM) run --budget-s 20 \
 		--seeds $$(sed -n 's/^\([0-9][0-9]*\).*/\1/p' simulation/seeds.txt | paste -sd,),1..60
+
+# Ten seeds of each directed plan. Those that are open pass with these seeds, too.
+sim-plans: build-sim
+	set -o pipefail; $(SIM) plans | awk '{ print $$1 }' | xargs -t -n 1 $(SIM) run --seeds 1..10 --plan
 
 # Ten leaders killed under official clients; prints the time without a send. It measures, so the brokers are those of
 # a release build.
