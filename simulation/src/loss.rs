@@ -39,8 +39,6 @@ pub enum Loss {
     TablesAndSnapshots,
     /// The tables, the last snapshot, and a bit of an entry after this many thirds of the closed segments.
     TablesAndEntry(usize),
-    /// The id of the volume.
-    Volume,
     /// The mark that says how far the log was flushed.
     Mark,
 }
@@ -97,7 +95,6 @@ impl Loss {
                 let damage = |name: &String| log_file::damage(disk, name, |n| n.checked_sub(1));
                 lose("state") && name.is_some_and(damage)
             }
-            Self::Volume => lose("volume"),
             Self::Mark => lose("log/synced"),
         }
     }
@@ -120,7 +117,6 @@ impl Loss {
             | Self::Tables
             | Self::SomeTables
             | Self::TablesAndSnapshots
-            | Self::Volume
             | Self::Mark => false,
         }
     }

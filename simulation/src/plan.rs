@@ -228,10 +228,10 @@ pub const DIRECTED: &[Directed] = &[
         },
     },
     Directed {
-        name: "lost-volume",
-        holds: "a node that lost nothing but the id of its volume, or the mark of its log, goes on",
+        name: "lost-mark",
+        holds: "a node that lost nothing but the mark of its log goes on",
         open: false,
-        change: |plan| plan.only(&[Loss::Volume, Loss::Mark].map(Fault::Loses)),
+        change: |plan| plan.only(&[Fault::Loses(Loss::Mark)]),
     },
     Directed {
         name: "damaged-footer",
