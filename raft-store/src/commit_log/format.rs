@@ -381,7 +381,7 @@ pub(super) fn later_frame_follows(bytes: &Bytes, expected_index: u64) -> bool {
 /// Whether a page of the frame that begins `bytes`, at `offset` of its file, is empty.
 ///
 /// The pages of one flush reach the disk in any order, and a power cut leaves zeros in place of those that did not, with
-/// intact frames behind them that were never acknowledged. But a message may have such a page itself.
+/// intact frames after them that were never acknowledged. But a message may have such a page itself.
 pub(super) fn lacks_page(bytes: &[u8], offset: u64) -> bool {
     let end = frame_length(bytes).unwrap_or(FRAME_HEADER_BYTES).min(bytes.len());
     let mut start = 0;

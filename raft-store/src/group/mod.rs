@@ -649,7 +649,8 @@ fn raft_config(config: &GroupConfig) -> Result<openraft::Config, StartError> {
         enable_leader_restore: Some(false),
         backoff: "50ms 100ms 200ms ...1s".to_owned(),
         // A member that comes back with another disk keeps its node id. It is a learner then, and messages
-        // name the disk for which they are: nothing that a voter acknowledged goes missing unnoticed.
+        // name the disk for which they are. An older copy of a disk has the same id, so the leader does not notice
+        // what it lacks: operators must never start one (docs/operator-commands.md).
         allow_log_reversion: Some(true),
         ..Default::default()
     }
