@@ -9,5 +9,7 @@ fuzz_target!(|data: &[u8]| {
     for name in ["meta", "00000000000000000000.log"] {
         std::fs::write(directory.path().join(name), data).unwrap();
     }
-    inspect::inspect(directory.path(), |_| ()).unwrap();
+    if let Err(error) = inspect::inspect(directory.path(), |_| ()) {
+        assert_eq!(error.kind(), std::io::ErrorKind::Unsupported, "{error}");
+    }
 });

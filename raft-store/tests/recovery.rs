@@ -436,7 +436,35 @@ async fn a_newer_format_is_not_called_damage() {
             assert!(matches!(refused, Err(OpenError::OtherVersion { version: 9, .. })));
             assert!(std::fs::read(&path).unwrap() == bytes, "it was changed");
         }
+        let refused = inspect::inspect(directory.path(), |_| ()).unwrap_err().to_string();
+        assert!(refused.contains("format version 9"), "{refused}");
     }
+
+    let directory = tempfile::tempdir().unwrap();
+    written(directory.path(), 5).await;
+    let path = directory.path().join("meta");
+    let mut bytes = std::fs::read(&path).unwrap();
+    bytes[7] = 9;
+    let checksum = crc32c::crc32c(&bytes[..100]).to_le_bytes();
+    bytes[100..].copy_from_slice(&checksum);
+    std::fs::write(&path, bytes).unwrap();
+    let refused = inspect::inspect(directory.path(), |_| ()).unwrap_err().to_string();
+    assert!(refused.contains("format version 9"), "{refused}");
+}
+
+#[tokio::test]
+async fn an_inspection_finds_a_segment_of_another_node() {
+    let directory = tempfile::tempdir().unwrap();
+    written(directory.path(), 100).await;
+    let path = segments(directory.path()).remove(0);
+    let mut bytes = std::fs::read(&path).unwrap();
+    // The node id.
+    bytes[8] = 2;
+    let checksum = crc32c::crc32c(&bytes[..60]).to_le_bytes();
+    bytes[60..64].copy_from_slice(&checksum);
+    std::fs::write(&path, bytes).unwrap();
+    let damages = inspect::inspect(directory.path(), |_| ()).unwrap();
+    assert_eq!(Vec::from_iter(damages.into_iter().map(|damage| damage.path)), [path]);
 }
 
 /// Whatever is missing or damaged of what a node promised, it opens as a new one, which has promised

@@ -249,6 +249,12 @@ pub(crate) struct SegmentHeader {
 }
 
 impl SegmentHeader {
+    /// Whether one node wrote both segments, for the same group. An id of 0 means: not known yet.
+    pub(super) fn has_owner_of(&self, other: &Self) -> bool {
+        (self.node_id, self.group_hash) == (other.node_id, other.group_hash)
+            && (self.group_id == other.group_id || self.group_id == 0 || other.group_id == 0)
+    }
+
     pub(super) fn encode(self) -> [u8; SEGMENT_HEADER_BYTES as usize] {
         let mut bytes = [0; SEGMENT_HEADER_BYTES as usize];
         bytes[..7].copy_from_slice(&SEGMENT_MAGIC);

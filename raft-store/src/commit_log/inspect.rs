@@ -12,10 +12,13 @@ use bytes::Bytes;
 use super::Identity;
 use super::OpenError;
 use super::format;
+use super::format::FrameError;
 use super::format::FrameKind;
+use super::format::HeaderError;
 use super::format::SEGMENT_HEADER_BYTES;
 use super::format::SegmentHeader;
 use super::frames::FrameReader;
+use super::frames::NextFrameError;
 use super::meta::Meta;
 use super::recovery;
 use super::segment;
@@ -81,14 +84,19 @@ pub(crate) fn newest_header(directory: &Path) -> io::Result<Option<SegmentHeader
 }
 
 /// Calls `visit` with each entry of the log in `directory`, in order, and returns where segments end too
-/// early: in an unfinished last write, in damage, or before the next segment begins.
+/// early: in an unfinished last write, in damage, or before the next segment begins. Segments of another node or group
+/// count as damage, too.
 ///
 /// # Errors
-/// A file cannot be read.
+/// A file cannot be read, or is of another version ([`io::ErrorKind::Unsupported`]).
 pub fn inspect(directory: &Path, mut visit: impl FnMut(Inspected)) -> io::Result<Vec<Damage>> {
     let paths = segment::files(directory)?;
     let mut damages = missing_files(directory, paths.first(), paths.last())?;
+    // As the file with the vote says, and the newest segment.
+    let group_id = identity(directory).map_err(unreadable)?.map_or(0, |it| it.group_id);
+    let own = newest_header(directory)?.map(|newest| SegmentHeader { group_id, ..newest });
     for (number, (first_index, path)) in paths.iter().enumerate() {
+        damages.extend(check_header(path, own)?);
         let mut next_index = *first_index;
         let damage = segment_frames(path, &mut |entry| {
             next_index = entry.index + 1;
@@ -122,14 +130,36 @@ fn missing_files(
         Ok(Some(meta)) => meta.segments,
         Ok(None) if first.is_none() => None,
         Ok(None) | Err(OpenError::Lost(_)) => return Ok(vec![damage(path, META_LOST.to_owned())]),
-        Err(OpenError::Io(error)) => return Err(error),
-        Err(error) => return Ok(vec![damage(path, error.to_string())]),
+        Err(error) => return Err(unreadable(error)),
     };
     let Some((oldest, newest)) = segments else { return Ok(Vec::new()) };
     let oldest = (first.is_none_or(|(first, _)| *first > oldest)).then_some(oldest);
     let newest = (last.is_none_or(|(last, _)| *last < newest)).then_some(newest);
     let files: BTreeSet<u64> = oldest.into_iter().chain(newest).collect();
     Ok(files.into_iter().map(|first| gone(directory.join(segment::file_name(first)))).collect())
+}
+
+/// The disk's error, or one for a file of another version.
+fn unreadable(error: OpenError) -> io::Error {
+    match error {
+        OpenError::Io(error) => error,
+        error => io::Error::new(io::ErrorKind::Unsupported, error),
+    }
+}
+
+/// Finds a segment of another node or group than that of the header `own`. A damaged header says nothing.
+fn check_header(path: &Path, own: Option<SegmentHeader>) -> io::Result<Option<Damage>> {
+    let path = path.to_owned();
+    match (recovery::read_header(&File::open(&path)?)?, own) {
+        (Err(HeaderError::OtherVersion { version }), _) => {
+            Err(unreadable(OpenError::OtherVersion { path, version }))
+        }
+        (Ok(header), Some(own)) if !header.has_owner_of(&own) => {
+            let what = FrameError::Foreign.to_string();
+            Ok(Some(Damage { path, offset: 0, rest_bytes: 0, what }))
+        }
+        _ => Ok(None),
+    }
 }
 
 fn segment_frames(path: &Path, visit: &mut impl FnMut(Inspected)) -> io::Result<Option<Damage>> {
@@ -143,6 +173,9 @@ fn segment_frames(path: &Path, visit: &mut impl FnMut(Inspected)) -> io::Result<
         let (frame, raw) = match frames.next() {
             Ok(Some(next)) => next,
             Ok(None) => return Ok(None),
+            Err(NextFrameError::Frame(FrameError::OtherVersion { version })) => {
+                return Err(unreadable(OpenError::OtherVersion { path: path.to_owned(), version }));
+            }
             // Also what the disk cannot read: the rest may be all that is left of a group.
             Err(error) => {
                 let (path, what) = (path.to_owned(), error.to_string());
