@@ -19,6 +19,7 @@ pub mod commit_log;
 mod feature_level;
 mod files;
 mod group;
+mod group_file;
 pub mod log_store;
 mod network;
 pub mod objects;

@@ -349,6 +349,11 @@ fn generations(directory: &Path) -> io::Result<Vec<u64>> {
     Ok(generations)
 }
 
+/// Where these tables lie.
+pub(crate) fn directories(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    Ok(generations(directory)?.into_iter().map(|number| path_of(directory, number)).collect())
+}
+
 fn path_of(directory: &Path, generation: u64) -> PathBuf {
     directory.join(generation.to_string())
 }

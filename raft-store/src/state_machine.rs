@@ -27,6 +27,7 @@ use crate::commit_log::CommitLog;
 use crate::commit_log::LogPosition;
 use crate::feature_level;
 use crate::files;
+use crate::group_file;
 use crate::recent::RecentEntries;
 use crate::snapshot::SnapshotBuilder;
 use crate::snapshot::SnapshotDirectory;
@@ -168,6 +169,10 @@ impl StateMachine {
         let mut written = None;
         let reply = match entry.payload {
             EntryPayload::Blank => {
+                // Each leader begins with one, and the group has its id by then.
+                if let Some(log) = &self.log {
+                    group_file::add(&self.directory, log.identity().group_id);
+                }
                 written = Some(self.shared.write(batch, position, None));
                 Reply(None)
             }

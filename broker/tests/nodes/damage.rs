@@ -169,6 +169,46 @@ async fn a_node_gets_back_what_its_disk_has_lost() {
     }
 }
 
+/// A wrong mount or copy. They are ahead of the log, which must not look as if it had lost entries.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_does_not_use_the_tables_or_snapshots_of_another_group() {
+    let mut cluster = start_trimming(3).await;
+    for (round, names) in [&["state", "snapshots"][..], &["snapshots"]].into_iter().enumerate() {
+        send_80(&cluster, round).await;
+        let victim = (cluster.leader().await + 1) % 3;
+        wait_for("old segments are deleted", async || {
+            status(&cluster, victim, |status| status.message_first_index > 10).await
+        })
+        .await;
+        let mut statuses = cluster.status(victim).await.into_iter();
+        let before = statuses.find(|status| status.node_id == victim as u64 + 1).unwrap();
+        cluster.stop_node(victim).await;
+
+        let mut other = Cluster::start(1).await;
+        while status(&other, 0, |status| status.term <= before.term).await {
+            other.stop_node(0).await;
+            other.start_node(0).await;
+            other.ready().await;
+        }
+        other.create("other", "g").await;
+        other.admin(0).await.trigger_snapshot(wire::TriggerSnapshotRequest {}).await.unwrap();
+        other.stop_all().await;
+        for name in names {
+            let own = cluster.data(victim).join(name);
+            remove(&own);
+            std::fs::rename(other.data(0).join(name), own).unwrap();
+        }
+
+        cluster.start_node(victim).await;
+        wait_for("it is the node that it was", async || {
+            status(&cluster, victim, |status| status.volume_id == before.volume_id).await
+        })
+        .await;
+        cluster.agree().await;
+        holds_every_message(&cluster, victim, &format!("g-{round}")).await;
+    }
+}
+
 /// Snapshots share files with the tables, so the leader would offer the same damage again and again.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_emptied_node_comes_back_although_the_tables_of_the_leader_are_damaged() {

@@ -204,7 +204,7 @@ pub enum StartError {
     /// The tables cannot be read and cannot be made again.
     #[error(
         "neither the tables in {} nor a snapshot can be read ({why}), and the log does not reach back to its first \
-         entry. Nothing was changed. This group has no other node to copy from. If a newer version of raftmq wrote \
+         entry. The log is as it was. This group has no other node to copy from. If a newer version of raftmq wrote \
          them, start that one again; otherwise restore the data directory from a backup",
         directory.display()
     )]

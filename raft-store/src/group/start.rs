@@ -1,7 +1,7 @@
 //! Opens the data of a node and makes its parts agree.
 //!
-//! Only the log is the truth. Tables are derived: when they are missing, damaged or at the wrong position, they
-//! are made again from the last snapshot and the log.
+//! Only the log is the truth. Tables are derived: when they are missing, damaged, at the wrong position or of another
+//! group, they are made again from the last snapshot and the log.
 
 use std::io;
 use std::path::Path;
@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use super::GroupConfig;
 use super::StartError;
+use super::bootstrap;
 use super::early_entries::EarlyEntries;
 use super::group_hash;
 use super::lost_tables;
@@ -21,6 +22,7 @@ use crate::commit_log::FlushMode;
 use crate::commit_log::LogConfig;
 use crate::commit_log::LogPosition;
 use crate::files;
+use crate::group_file;
 use crate::snapshot::Incoming;
 use crate::snapshot::SnapshotDirectory;
 use crate::state;
@@ -102,6 +104,17 @@ async fn open_now(config: &GroupConfig) -> Result<Opened, StartError> {
     let snapshots = SnapshotDirectory::open(config.directory.join("snapshots"))?;
     finish_install(&log, &incoming, &snapshots).await?;
     let tables = config.directory.join("state");
+    let all_tables = [group_file::live_tables(&tables), snapshots.tables()?].concat();
+    if let Some(group_id) = new_group {
+        all_tables.iter().try_for_each(|tables| group_file::claim(tables, group_id))?;
+    } else if log.identity().group_id == 0
+        && log.can_rejoin()
+        && all_tables.iter().any(|tables| group_file::read(tables) != 0)
+    {
+        // The log is gone, so only another node can tell whether the tables are those of this group.
+        Box::pin(bootstrap::learn_group(config, &log)).await;
+    }
+    snapshots.remove_foreign(log.identity().group_id)?;
     let shared = Arc::new(open_tables(config, &tables, &log, &snapshots, &incoming).await?);
     if let Some(group_id) = new_group {
         new_group::finish(config, &log, group_id).await?;
@@ -214,7 +227,9 @@ async fn make_tables(
     log: &CommitLog,
     snapshots: &SnapshotDirectory,
 ) -> Result<Option<Shared>, StartError> {
-    let opened = unless_full(Shared::open(directory))?;
+    let check = |tables: &PathBuf| group_file::check(tables, log.identity().group_id);
+    let checked = group_file::live_tables(directory).iter().try_for_each(check);
+    let opened = unless_full(checked.and_then(|()| Shared::open(directory)))?;
     let applied = match &opened {
         Ok(shared) => shared.applied().position,
         Err(error) => {

@@ -30,8 +30,10 @@ use crate::commit_log::CommitLog;
 use crate::commit_log::LogPosition;
 use crate::files::create_directory;
 use crate::files::is_full;
+use crate::files::remove_file_if_there;
 use crate::files::remove_if_there;
 use crate::files::write_durably;
+use crate::group_file;
 use crate::state::StateStore;
 use crate::types;
 use crate::types::TypeConfig;
@@ -355,6 +357,25 @@ impl SnapshotDirectory {
         Ok(())
     }
 
+    /// Where the tables of all snapshots lie.
+    pub(crate) fn tables(&self) -> io::Result<Vec<PathBuf>> {
+        Ok(self.complete()?.iter().map(|path| path.join(TABLES)).collect())
+    }
+
+    /// Deletes the snapshots of other groups.
+    pub(crate) fn remove_foreign(&self, group_id: u64) -> io::Result<()> {
+        for path in self.complete()? {
+            if let Err(error) = group_file::check(&path.join(TABLES), group_id) {
+                tracing::error!(%error, "deleting a snapshot");
+                // First: after a crash, what is left must not count as a snapshot without an id.
+                remove_file_if_there(&path.join(MANIFEST))?;
+                File::open(&path)?.sync_all()?;
+                fs::remove_dir_all(path)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Deletes all snapshots.
     pub(crate) fn remove_all(&self) -> io::Result<()> {
         self.complete()?.into_iter().try_for_each(fs::remove_dir_all)
@@ -460,7 +481,9 @@ impl SnapshotBuilder {
         self.flush_log().await?;
         let (snapshots, building) = (self.snapshots.clone(), self.building.clone());
         let has_others = self.log.as_ref().is_none_or(CommitLog::can_rejoin);
+        let group_id = self.log.as_ref().map_or(0, |log| log.identity().group_id);
         let finish = move || {
+            group_file::write(&building.join(TABLES), group_id)?;
             if !has_others {
                 snapshots.copy_tables(&building.join(TABLES))?;
             }
