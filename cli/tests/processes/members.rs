@@ -293,6 +293,11 @@ fn a_node_that_joins_tells_how_far_it_is() {
     assert_eq!(cluster.voters(), [1, 2]);
     let answer = cluster.nodes[node].http_get("/startupz");
     assert!(answer.starts_with("HTTP/1.0 200"), "{answer}");
+
+    wait_for("the founder says that its configuration is out of date", || {
+        let status = cluster.status_of(0)?;
+        status["trouble"].as_str()?.contains("`members` names only this node").then_some(())
+    });
 }
 
 #[test]

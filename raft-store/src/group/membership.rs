@@ -550,6 +550,14 @@ impl Member {
             return;
         }
         let has_others = voters.any(|node_id| node_id != self.config.node_id);
+        let text = match has_others && self.config.members.len() == 1 {
+            true => {
+                "`members` names only this node, which would create a second group after losing its disk: add the \
+                     other nodes there and restart it"
+            }
+            false => "",
+        };
+        self.note_trouble("members", text.to_owned());
         if has_others != identity.has_others {
             // Nobody is left who could supply it, and a single node does not start without its oldest segment.
             if !has_others && let Some(missing) = self.log.missing() {
