@@ -662,12 +662,15 @@ fn connections_leave_descriptors_for_the_log() {
     let data_dir = dir.path().to_str().unwrap();
     let host = cluster::new_host();
     let mut limited = Command::new("prlimit");
-    limited.args(["--nofile=150", env!("CARGO_BIN_EXE_raftmq"), "broker"]);
+    limited.args(["--nofile=100:150", env!("CARGO_BIN_EXE_raftmq"), "broker"]);
     limited.args(["--segment-bytes=65536", "--auto-create-topics", "--data-dir", data_dir]);
     limited.args(listen(&host)).arg(format!("--remoting-listen={host}:{}", PORT + 6));
     let mut server = Server::start(&mut limited);
     let send = format!("message send t x --endpoint {host}:{PORT}");
     assert_eq!(retry(|| raftmq(&words(&send))).code(), 0);
+    let limits = std::fs::read_to_string(format!("/proc/{}/limits", server.process.id())).unwrap();
+    let open_files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
+    assert_eq!(open_files.split_whitespace().next(), Some("150"), "it raises its soft limit");
 
     let connect = |offset| TcpStream::connect((host.as_str(), PORT + offset)).unwrap();
     // The last six are for classic clients.

@@ -60,6 +60,12 @@ impl Node {
         self.address(28604)
     }
 
+    /// The value of a counter in its metrics; 0 until it has counted something.
+    pub fn counter(&self, name: &str) -> u64 {
+        let value = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<u64>().ok();
+        self.http_get("/metrics").lines().find_map(value).unwrap_or(0)
+    }
+
     pub fn http_get(&self, path: &str) -> String {
         self.http_request(&format!("GET {path}"), "")
     }

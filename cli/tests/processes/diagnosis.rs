@@ -62,11 +62,25 @@ fn a_node_that_is_alone_counts_damage_in_its_log() {
     bytes[70] ^= 1;
     std::fs::write(segment, bytes).unwrap();
     wait_for("the metrics tell", || {
-        let metrics = cluster.nodes[0].http_get("/metrics");
-        let count = |line: &str| {
-            line.strip_prefix("raftmq_log_damaged_segments_total ")?.parse::<u64>().ok()
-        };
-        metrics.lines().find_map(count).filter(|count| *count > 0)
+        (cluster.nodes[0].counter("raftmq_log_damaged_segments_total") > 0).then_some(())
+    });
+}
+
+#[test]
+fn a_node_counts_the_segments_that_it_repairs() {
+    let mut cluster = Cluster::new(3);
+    // A segment for each entry.
+    cluster.options = vec!["--segment-bytes=1".to_owned(), "--scrub-interval-ms=500".to_owned()];
+    (0..3).for_each(|node| cluster.run(node));
+    cluster.wait_for_voters(&[1, 2, 3]);
+    cluster.ok("topic create t");
+    let node = &cluster.nodes[cluster.leader()];
+    let segment = node.dir.join("log/00000000000000000000.log");
+    let mut bytes = std::fs::read(&segment).unwrap();
+    bytes[70] ^= 1;
+    std::fs::write(segment, bytes).unwrap();
+    wait_for("the metrics tell", || {
+        (node.counter("raftmq_log_repaired_segments_total") > 0).then_some(())
     });
 }
 

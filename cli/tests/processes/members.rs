@@ -281,6 +281,15 @@ fn a_node_that_joins_tells_how_far_it_is() {
     assert!(answer.starts_with("HTTP/1.0 503"), "{answer}");
     assert!(answer.contains("fetching what it lacks: "), "{answer}");
 
+    let staged = cluster.nodes[node].dir.join("incoming/log");
+    let kept_bytes = wait_for("a whole segment has arrived", || {
+        let mut paths = std::fs::read_dir(&staged).ok()?.flatten().map(|item| item.path());
+        let segment = paths.find(|path| path.extension().is_some_and(|it| it == "log"))?;
+        Some(segment.metadata().ok()?.len())
+    });
+    let fetched_bytes = "raftmq_fetched_bytes_total";
+    assert!(cluster.nodes[node].counter(fetched_bytes) > kept_bytes / 2);
+
     cluster.nodes[node].kill();
     // The command asks how far it is twice a second.
     std::thread::sleep(Duration::from_secs(1));
@@ -293,6 +302,13 @@ fn a_node_that_joins_tells_how_far_it_is() {
     assert_eq!(cluster.voters(), [1, 2]);
     let answer = cluster.nodes[node].http_get("/startupz");
     assert!(answer.starts_with("HTTP/1.0 200"), "{answer}");
+    // It has resumed, and has not fetched that segment again.
+    let total = status["fetch_total_bytes"].as_u64().unwrap();
+    let fetched = cluster.nodes[node].counter(fetched_bytes);
+    assert!(
+        fetched + kept_bytes / 2 < total,
+        "{fetched} of {total} bytes, and it had {kept_bytes}"
+    );
 
     wait_for("the founder says that its configuration is out of date", || {
         let status = cluster.status_of(0)?;
