@@ -87,6 +87,53 @@ fn a_trim_costs_the_same_with_many_consumptions_of_other_topics() {
     });
 }
 
+/// Topics from which a group of [`add_consumer_of_all`] consumes.
+const TOPICS: u32 = 100;
+
+fn with_topics(queue_count: u32) -> Replica {
+    let mut replica = Replica::new();
+    let topic = |number: u32| commands::topic(&format!("t-{number}"), queue_count);
+    apply(&mut replica, (0..TOPICS).map(topic));
+    replica
+}
+
+/// Creates a consumer group that subscribes to all topics. Returns the command that deletes it.
+fn add_consumer_of_all(replica: &mut Replica, name: &str) -> Command {
+    let replies = replica.apply(1, &[commands::group(name, 1)]);
+    let CommandReply::Group(group) = &replies[0] else { panic!("{replies:?}") };
+    let group_id = group.id;
+    let subscribe =
+        |topic_id| Command::Subscribe(wire::Subscribe { group_id, topic_id, ..Default::default() });
+    apply(replica, (1..=TOPICS).map(subscribe));
+    Command::DeleteGroup(wire::DeleteGroup { name: name.to_owned() })
+}
+
+#[test]
+fn deleting_a_group_costs_the_same_with_many_queues() {
+    costs_the_same([1, 64].map(with_topics), |replica| {
+        let delete = add_consumer_of_all(replica, "g");
+        apply(replica, [delete])
+    });
+}
+
+/// Older versions delete every group as a small one, and nodes compare their state hashes.
+#[test]
+fn a_large_group_is_deleted_with_the_same_result_as_a_small_one() {
+    const PROGRESS_TABLE: u8 = 5;
+    const SUBSCRIPTIONS_TABLE: u8 = 14;
+    let [small, large] = [1, 64].map(|queue_count| {
+        let mut replica = with_topics(queue_count);
+        let [_, delete, _] =
+            ["before", "g", "after"].map(|name| add_consumer_of_all(&mut replica, name));
+        replica.applied.state_hash = 0;
+        apply(&mut replica, [delete]);
+        assert_eq!(replica.keys(PROGRESS_TABLE).len(), (2 * TOPICS * queue_count) as usize);
+        assert_eq!(replica.keys(SUBSCRIPTIONS_TABLE).len(), 2 * TOPICS as usize);
+        replica.applied.state_hash
+    });
+    assert_eq!(small, large);
+}
+
 /// A replica with this many messages in one queue.
 fn with_messages(count: u64) -> Replica {
     let mut replica = Replica::new();

@@ -100,6 +100,12 @@ impl Batch {
         keys.iter().for_each(|key| self.writes.delete(key));
     }
 
+    /// Removes every key in `from..to` without changing the state hash. The caller names each part of the range that has keys
+    /// with [`Self::delete_range_of`], which then needs no keys.
+    pub fn delete_range_unhashed(&mut self, from: &[u8], to: &[u8]) {
+        self.writes.delete_range(from, to);
+    }
+
     /// Notes that the entries of `segment` are in the object store.
     pub fn put_remote(&mut self, segment: &wire::RemoteSegment) {
         self.put(&remote_key(segment.first_index), &segment.encode_to_vec());

@@ -17,6 +17,19 @@ use super::table;
 /// Different filters of one group in one topic. What none of them wants is consumed, so each message
 /// is looked at with all of them.
 const SUBSCRIPTIONS_MAX: usize = 64;
+/// A group with more cursors than this is deleted with one range in each table. Smaller ones are deleted key by key: every
+/// range tombstone slows later reads of the tables.
+const CURSORS_DELETED_SINGLY_MAX: usize = 1000;
+/// The tables whose keys begin with the ids of a group and a topic, in the order in which [`Step::remove_consumption`] deletes
+/// from them: the state hash depends on it.
+const CONSUMPTION_TABLES: [u8; 6] = [
+    table::PROGRESS,
+    table::INFLIGHT,
+    table::BEHIND,
+    table::SUBSCRIPTIONS,
+    table::LITE_SUBSCRIPTION,
+    table::LOCK,
+];
 
 impl Step<'_> {
     pub(super) fn create_group(
@@ -76,9 +89,7 @@ impl Step<'_> {
         let id = state.group_ids.remove(name).ok_or(Rejection::GroupNotFound)?;
         state.groups.remove(&id);
         self.batch.delete(&keys::key(table::GROUP, &[id]));
-        for ids in Vec::from_iter(state.consumptions.ids_of_group(id)) {
-            self.remove_consumption(state, ids);
-        }
+        self.remove_consumptions_of_group(state, id);
         // Messages that members of classic clients gave back: nobody else reads them.
         let retries = names::retry_topic(name);
         if state.topic_ids.contains_key(&retries) {
@@ -86,6 +97,32 @@ impl Step<'_> {
         }
         self.note_metadata(state);
         Ok(CommandReply::Done)
+    }
+
+    /// Gives the same state hash as [`Self::remove_consumption`] for each of them, which is what older versions do.
+    fn remove_consumptions_of_group(&mut self, state: &mut State, group_id: u32) {
+        let all = Vec::from_iter(state.consumptions.ids_of_group(group_id));
+        let consumptions = all.iter().filter_map(|ids| state.consumptions.get(ids));
+        let cursors = consumptions.flat_map(|consumption| consumption.each_from(0));
+        let cursor_count = cursors.take(CURSORS_DELETED_SINGLY_MAX + 1).count();
+        if cursor_count <= CURSORS_DELETED_SINGLY_MAX {
+            for ids in all {
+                self.remove_consumption(state, ids);
+            }
+            return;
+        }
+        for ids in all {
+            let Some(consumption) = state.consumptions.remove(ids) else { continue };
+            state.gone.push(Box::new(consumption));
+            for table in CONSUMPTION_TABLES {
+                let prefix = keys::key(table, &[ids.0, ids.1]);
+                self.batch.delete_range_of(&prefix, &keys::end_of(&prefix), &[]);
+            }
+        }
+        for table in CONSUMPTION_TABLES {
+            let prefix = keys::key(table, &[group_id]);
+            self.batch.delete_range_unhashed(&prefix, &keys::end_of(&prefix));
+        }
     }
 
     pub(super) fn remove_consumption(&mut self, state: &mut State, ids: (u32, u32)) {
