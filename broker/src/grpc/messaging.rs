@@ -276,6 +276,8 @@ impl MessagingService {
         let profile = profile.ok_or_else(|| Refusal::UnknownClient(caller.client_id.clone()))?;
         let is_producer = profile.kind == ClientKind::Producer;
         self.service.introduce(&caller, profile)?;
+        // A known profile has the address of the settings, and a name server may relay from another host.
+        self.service.node.clients.heard_from(&caller.client_id, &caller.address);
         if !is_producer {
             let subject = Subject::group(&group);
             match self.service.ensure(&caller, subject).await {
@@ -789,6 +791,22 @@ mod tests {
         let heartbeat = v2::HeartbeatRequest { group: None, client_type };
         let refusal = service.heartbeat(caller, heartbeat).await.unwrap_err();
         assert_eq!(codes::code(&refusal), Code::IllegalConsumerGroup);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_client_can_be_ended_from_each_host_that_sent_its_heartbeat() {
+        let (node, raft, _directory) = assemble_alone().await;
+        node.until_leading().await;
+        let service = MessagingService::new(Service::new(node.clone()));
+        for address in ["10.0.0.1:5", "10.0.0.2:5"] {
+            let caller = Caller { address: address.to_owned(), ..Caller::for_test(&node) };
+            let client_type = v2::ClientType::Producer.into();
+            let heartbeat = v2::HeartbeatRequest { group: None, client_type };
+            service.heartbeat(caller, heartbeat).await.unwrap();
+        }
+        let is_own = |address: &str| node.clients.is_own("c", None, address);
+        assert_eq!(["10.0.0.1:6", "10.0.0.2:6", "10.0.0.3:6"].map(is_own), [true, true, false]);
         raft.shutdown().await;
     }
 

@@ -4,8 +4,8 @@
 //! (`service::members`): it decides who shares the queues of a group, and whose messages stay invisible.
 //!
 //! A client id belongs to the user who introduced it, as long as that client lives. Without access control, only an address
-//! from which a client introduced itself can end it: clients have a connection to each node, sometimes through a name server
-//! or another relay, so that more would shut out some of them.
+//! from which settings or a heartbeat came with its id can end a client. That stops mistakes, not attacks: clients have a
+//! connection to each node, sometimes through a name server or another relay, so that more would shut out some of them.
 
 mod groups;
 mod known;
@@ -186,9 +186,7 @@ impl Clients {
                 hosts: BTreeSet::new(),
             },
         };
-        if client.hosts.len() < HOSTS_MAX {
-            client.hosts.insert(host(&client.profile.address).to_owned());
-        }
+        add_host(&mut client.hosts, &client.profile.address);
         known.by_id.put(id.to_owned(), client);
         if let Some(node_id) = elsewhere {
             known.is_at(node_id, id);
@@ -211,6 +209,13 @@ impl Clients {
                 Ok(())
             }
             None => Ok(()),
+        }
+    }
+
+    /// The client sent a heartbeat from this address, so it can be ended from there too.
+    pub(crate) fn heard_from(&self, id: &str, address: &str) {
+        if let Some(client) = self.known.lock().by_id.get_mut(id) {
+            add_host(&mut client.hosts, address);
         }
     }
 
@@ -398,6 +403,12 @@ impl Clients {
             }
             all.extend(next);
         }
+    }
+}
+
+fn add_host(hosts: &mut BTreeSet<String>, address: &str) {
+    if hosts.len() < HOSTS_MAX {
+        hosts.insert(host(address).to_owned());
     }
 }
 
