@@ -423,14 +423,17 @@ async fn namespaces_keep_topics_apart() {
     }
 }
 
-/// The counters of a deleted topic stayed forever, and kept alerts firing.
+/// The series of a deleted topic or consumer group stayed forever, and kept alerts firing.
 #[tokio::test(flavor = "multi_thread")]
-async fn metrics_of_a_topic_go_with_it() {
+async fn metrics_of_a_topic_or_group_go_with_it() {
     let cluster = Cluster::start(1).await;
     cluster.create("t", "g").await;
+    cluster.create("other", "h").await;
     let mut client = cluster.client(0).await;
     assert_eq!(send_one(&mut client, "id").await.code(), Code::Ok);
-    assert_eq!(receive(&mut client, "t", "g", PATIENCE).await.1, 1);
+    for group in ["g", "h"] {
+        assert_eq!(receive(&mut client, "t", group, PATIENCE).await.1, 1);
+    }
     let half = {
         let mut half = message("halves", "half", "x");
         half.system_properties.as_mut().unwrap().message_type = v2::MessageType::Transaction.into();
@@ -452,6 +455,13 @@ async fn metrics_of_a_topic_go_with_it() {
         assert!(shows(&page, name, r#"topic="t""#), "{name}: {page}");
     }
     assert!(shows(&page, "rocketmq_half_messages", r#"topic="halves"} 1"#), "{page}");
+    assert!(shows(&page, "rocketmq_consumer_lag_messages", r#"consumer_group="h""#), "{page}");
+
+    let delete = wire::DeleteGroupRequest { name: "h".into() };
+    cluster.admin(0).await.delete_group(delete).await.unwrap();
+    let page = cluster.http_get(0, "/metrics").await;
+    assert!(!page.contains(r#"consumer_group="h""#), "{page}");
+    assert!(shows(&page, "rocketmq_consumer_lag_messages", r#"consumer_group="g""#), "{page}");
 
     let delete = wire::DeleteTopicRequest { name: "t".into() };
     cluster.admin(0).await.delete_topic(delete).await.unwrap();

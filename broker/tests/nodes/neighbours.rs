@@ -140,6 +140,42 @@ async fn a_backlog_for_one_filter_delays_no_other() {
     assert!(begin.elapsed() < cluster::quick(AT_ONCE), "after {:?}", begin.elapsed());
 }
 
+/// A receive that is not woken finds its message too, but up to a second later.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_wakes_the_receive_with_its_filter_among_others() {
+    const TAGS: [&str; 3] = ["a", "b", "c"];
+    let (_cluster, mut client) = start(MessageType::Normal).await;
+    for tag in TAGS {
+        assert!(receive(&mut client, tag, at_once).await.is_empty());
+    }
+    let (sender, mut received) = tokio::sync::mpsc::unbounded_channel::<Vec<String>>();
+    let members = TAGS.map(|tag| {
+        let (mut client, sender) = (client.clone(), sender.clone());
+        async move { while sender.send(receive(&mut client, tag, |_| ()).await).is_ok() {} }
+    });
+    let sends = async {
+        for (number, tag) in TAGS.into_iter().cycle().step_by(2).take(9).enumerate() {
+            // Until all three wait.
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            let id = number.to_string();
+            send(&mut client, vec![tagged(&id, tag)]).await;
+            let begin = Instant::now();
+            let arrival = async { while !received.recv().await.unwrap().contains(&id) {} };
+            let limit = cluster::quick(Duration::from_millis(300));
+            let arrived = tokio::time::timeout(limit, arrival).await;
+            assert!(
+                arrived.is_ok(),
+                "message {id} for {tag} is missing after {:?}",
+                begin.elapsed()
+            );
+        }
+    };
+    tokio::select! {
+        () = sends => (),
+        _ = futures::future::join_all(members) => panic!("the members ended"),
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_group_that_is_stuck_holds_up_no_other() {
     let (_cluster, mut client) = start(MessageType::Fifo).await;

@@ -174,11 +174,21 @@ pub async fn the_last_attempt_lets_others_go_on(
     let three = CreateGroupRequest { max_attempts: 3, backoff, ..Default::default() };
     let (topic, group) = lane.prepare(stage, three).await?;
     let failing = json!({ "failures": { "red-0": 99 } });
+    // The client for Go goes on with the next message of an answer when one fails: all red ones wait for its first receive.
+    let red_waits = stage.client == Client::Go && lane == Lane::MessageGroup;
+    if red_waits {
+        lane.send(stage, &topic, &["red-0", "red-1", "red-2"]).await?;
+    }
     let consumer = lane.consumer(stage, &topic, &group, &["red", "green"], failing).await?;
-    // Alone: some clients hold up all that came with it.
-    lane.send(stage, &topic, &["red-0"]).await?;
+    if !red_waits {
+        // Alone: some clients hold up all that came with it.
+        lane.send(stage, &topic, &["red-0"]).await?;
+    }
     driver.until_events(&consumer, 1).await?;
-    lane.send(stage, &topic, &["green-0", "red-1", "red-2"]).await?;
+    lane.send(stage, &topic, &["green-0"]).await?;
+    if !red_waits {
+        lane.send(stage, &topic, &["red-1", "red-2"]).await?;
+    }
     // The client for Node.js does not know such delays, and gives up after the first attempt.
     let attempts = if stage.client == Client::Node { 1 } else { 3 };
     let events = driver.until_events(&consumer, attempts + 3).await?;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context, ensure};
 use futures::future::try_join_all;
 use raftmq_chaos_tests::cluster::now_ms;
-use raftmq_chaos_tests::driver::{bodies, in_turn};
+use raftmq_chaos_tests::driver::{Client, bodies, in_turn};
 use raftmq_chaos_tests::judged;
 use raftmq_proto::v2::MessageType;
 use serde_json::{Value, json};
@@ -59,6 +59,10 @@ pub async fn each_way_to_send_stores_once(stage: &Stage<'_>) -> anyhow::Result<(
         ensure!(got["queue"] == format!("{broker}-{}", sent["queue_id"]), "{got} of {sent}");
     }
     ensure!(stage.cluster.stored(&topic).await?.len() == expected.len(), "stored twice");
+    // Its shutdown fails unless the name server takes the notice of termination.
+    if stage.client == Client::Rust {
+        driver.ask("stop", &producer, json!({})).await?;
+    }
     Ok(())
 }
 
