@@ -1,5 +1,6 @@
-//! However large the state is, no reader holds its lock for long: see `state::shared`.
+//! However large the state is, no reader or writer holds its lock for long: see `state::shared`.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftmq_proto::raftmq as wire;
@@ -24,7 +25,7 @@ use crate::state::command::Command;
 /// Lite topics of one client, and messages that another one holds.
 const MANY: u32 = 100_000;
 /// How many of them one command adds.
-const PART: u32 = 5000;
+const PART: u32 = 1000;
 
 async fn propose(node: &Node, command: Command) {
     let reply = node.proposer.propose(&command).await.unwrap();
@@ -38,7 +39,7 @@ async fn create_topic(node: &Node, name: &str, message_type: MessageType) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_reader_holds_the_state_lock_for_long() {
+async fn nobody_holds_the_state_lock_for_long() {
     let (node, raft, _directory) = assemble_alone().await;
     node.until_leading().await;
     create_topic(&node, "t", MessageType::Normal).await;
@@ -77,6 +78,10 @@ async fn no_reader_holds_the_state_lock_for_long() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     stop.cancel();
     upkeep.await.unwrap();
+    let (topic, group) = ("lite".to_owned(), "g".to_owned());
+    propose(&node, Command::DeleteGroup(wire::DeleteGroup { name: group })).await;
+    propose(&node, Command::DeleteTopic(wire::DeleteTopic { name: topic })).await;
     raft.shutdown().await;
+    assert_eq!(node.state.long_write_count.load(Ordering::Relaxed), 0);
     assert_eq!(*LONG_READS.lock(), Vec::<String>::new());
 }

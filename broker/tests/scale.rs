@@ -2,7 +2,7 @@
 //!
 //! Each test compares many with few on the same machine, since machines differ and are busy. The tests for many
 //! topics and for many due deliveries are unit tests of `grpc::messaging` and `background::upkeep`; how long readers
-//! hold the lock of the state is one of `scale_test`.
+//! and writers hold the lock of the state is one of `scale_test`.
 
 #![allow(clippy::unwrap_used, reason = "a test ends where it fails")]
 #![allow(missing_docs)]

@@ -8,6 +8,9 @@ use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::ops::DerefMut;
 use std::panic::Location;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftmq_env::sync::RwLock;
@@ -27,6 +30,9 @@ const STEP: Duration = Duration::from_micros(500);
 /// A debug build reports readers that use more CPU time than this while they hold the lock. It is several times slower
 /// than a release build, where an apply of more than 10 ms counts as slow.
 const READ_MAX: Duration = Duration::from_millis(50);
+/// The same for writers. One entry may hold a thousand commands, and the code is not optimized: this finds work that grows
+/// with the state, while `raftmq_apply_seconds` of a release build shows the rest.
+const WRITE_MAX: Duration = Duration::from_secs(1);
 
 /// Readers in this process that held the lock for too long: where in the code, and their CPU time.
 #[cfg(test)]
@@ -35,20 +41,24 @@ pub(crate) static LONG_READS: raftmq_env::sync::Mutex<Vec<String>> =
 
 /// The state behind its lock: `apply` writes, everybody else reads.
 #[derive(Debug, Default)]
-pub struct SharedState(RwLock<State>);
+pub struct SharedState {
+    lock: RwLock<State>,
+    /// How often a writer held the lock for too long, in a debug build. Not one count for the process: some tests build
+    /// their state with huge entries.
+    pub(crate) long_write_count: Arc<AtomicU64>,
+}
 
 impl SharedState {
     /// Locks the state for reading. Waits while `apply` writes.
     #[track_caller]
     pub fn read(&self) -> StateGuard<RwLockReadGuard<'_, State>> {
-        let guard = self.0.read();
-        StateGuard::new(guard, cfg!(debug_assertions).then(time::of_thread))
+        StateGuard::new(self.lock.read(), None)
     }
 
     /// Locks the state for writing. Waits for all readers. Only for `apply`.
     #[track_caller]
     pub fn write(&self) -> StateGuard<RwLockWriteGuard<'_, State>> {
-        StateGuard::new(self.0.write(), None)
+        StateGuard::new(self.lock.write(), Some(self.long_write_count.clone()))
     }
 
     /// Collects what `find` returns for each topic, in the order of their ids. Releases the lock in between: changes
@@ -116,12 +126,15 @@ pub struct StateGuard<G> {
     by: &'static Location<'static>,
     /// CPU time of this thread when it took the lock, where that is checked.
     worked: Option<Duration>,
+    /// `None` for a reader.
+    long_write_count: Option<Arc<AtomicU64>>,
 }
 
 impl<G> StateGuard<G> {
     #[track_caller]
-    fn new(guard: G, worked: Option<Duration>) -> Self {
-        Self { guard, since: Instant::now(), by: Location::caller(), worked }
+    fn new(guard: G, long_write_count: Option<Arc<AtomicU64>>) -> Self {
+        let worked = cfg!(debug_assertions).then(time::of_thread);
+        Self { guard, since: Instant::now(), by: Location::caller(), worked, long_write_count }
     }
 
     /// Whether the reader should release the lock now and do the rest in another step. To be asked after each item, so
@@ -163,11 +176,38 @@ impl<G> Drop for StateGuard<G> {
             metrics::histogram!("raftmq_state_lock_seconds", "by" => self.by.file())
                 .record(time.as_secs_f64());
         }
-        let worked = self.worked.map(|before| time::of_thread().saturating_sub(before));
-        if let Some(worked) = worked.filter(|worked| *worked > READ_MAX) {
-            tracing::error!(by = %self.by, ?worked, "a reader held the state lock for too long");
-            #[cfg(test)]
-            LONG_READS.lock().push(format!("{}: {worked:?}", self.by));
+        let Some(before) = self.worked else { return };
+        let worked = time::of_thread().saturating_sub(before);
+        match &self.long_write_count {
+            Some(count) if worked > WRITE_MAX => {
+                tracing::error!(by = %self.by, ?worked, "a writer held the state lock for too long");
+                count.fetch_add(1, Ordering::Relaxed);
+            }
+            None if worked > READ_MAX => {
+                tracing::error!(by = %self.by, ?worked, "a reader held the state lock for too long");
+                #[cfg(test)]
+                LONG_READS.lock().push(format!("{}: {worked:?}", self.by));
+            }
+            _ => (),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_debug_build_notices_a_writer_that_works_for_too_long() {
+        let state = SharedState::default();
+        drop(state.write());
+        let guard = state.write();
+        let begin = time::of_thread();
+        while time::of_thread() <= begin + WRITE_MAX {
+            std::hint::spin_loop();
+        }
+        drop(guard);
+        let count = state.long_write_count.load(Ordering::Relaxed);
+        assert_eq!(count, u64::from(cfg!(debug_assertions)));
     }
 }
