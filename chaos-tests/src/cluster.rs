@@ -20,7 +20,7 @@ use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::paths;
-use crate::place::Place;
+use crate::place::ServerSite;
 use crate::process::Process;
 use crate::{Unmet, must, until};
 
@@ -74,7 +74,7 @@ struct Node {
     name: String,
     args: Vec<String>,
     directory: PathBuf,
-    place: Place,
+    place: ServerSite,
     client_port: u16,
     /// 0: not a broker.
     peer_port: u16,
@@ -88,7 +88,7 @@ impl Cluster {
     /// Starts a cluster on loopback, with everything in `directory`, and waits until every process
     /// is ready.
     pub async fn start(directory: &Path, size: Size) -> anyhow::Result<Self> {
-        Self::start_at(directory, size, &[], |name| Place::loopback(directory, name)).await
+        Self::start_at(directory, size, &[], |name| ServerSite::loopback(directory, name)).await
     }
 
     /// Starts a cluster whose servers are where `place` says for each name (`namesrv-1`, `broker-1`,
@@ -98,7 +98,7 @@ impl Cluster {
         directory: &Path,
         size: Size,
         broker_options: &[&str],
-        place: impl Fn(&str) -> Place,
+        place: impl Fn(&str) -> ServerSite,
     ) -> anyhow::Result<Self> {
         let name_servers: Vec<Node> = (1..=size.name_servers)
             .map(|number| format!("namesrv-{number}"))
@@ -575,18 +575,18 @@ fn broker_name(node_id: usize) -> String {
 
 /// Where a broker is, and the port where its peers connect.
 struct Member {
-    place: Place,
+    place: ServerSite,
     peer_port: u16,
 }
 
 impl Member {
-    fn new(place: Place) -> anyhow::Result<Self> {
+    fn new(place: ServerSite) -> anyhow::Result<Self> {
         let peer_port = place.public_port(PEER_PORT)?;
         Ok(Self { place, peer_port })
     }
 }
 
-fn name_server(directory: &Path, name: &str, place: Place) -> anyhow::Result<Node> {
+fn name_server(directory: &Path, name: &str, place: ServerSite) -> anyhow::Result<Node> {
     let client_port = place.public_port(CLIENT_PORT)?;
     let args = [
         "namesrv".to_owned(),

@@ -8,7 +8,7 @@ use crate::net::Front;
 
 /// Where one server runs.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct ServerSite {
     /// The address it listens on and tells others. No other server has it, so that all have the same ports.
     pub host: Ipv4Addr,
     /// Added to its environment.
@@ -19,7 +19,7 @@ pub struct Place {
     pub front: Option<Front>,
 }
 
-impl Place {
+impl ServerSite {
     /// On an address in 127.0.0.0/8 that no other server has, with its data in `directory`.
     pub fn loopback(directory: &Path, name: &str) -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use raftmq_chaos_tests::cluster::{Cluster, Size};
 use raftmq_chaos_tests::disk::volume::{self, Volume};
-use raftmq_chaos_tests::place::Place;
+use raftmq_chaos_tests::place::ServerSite;
 use raftmq_chaos_tests::{paths, until};
 
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -24,7 +24,7 @@ async fn a_full_disk_is_why_a_topic_takes_no_messages() {
     let directory = paths::scratch("disk-full-broker").unwrap();
     let volume = Volume::create(&directory, "broker.disk", 512 << 20).unwrap();
     let place = |name: &str| {
-        let mut place = Place::loopback(&directory, name);
+        let mut place = ServerSite::loopback(&directory, name);
         if name.starts_with("broker") {
             place.data_directory = volume.path().join("data");
         }

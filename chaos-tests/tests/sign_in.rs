@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use futures::future::try_join_all;
 use raftmq_chaos_tests::cluster::{Cluster, Size};
 use raftmq_chaos_tests::driver::{Client, Driver, EVENT_LIMIT};
-use raftmq_chaos_tests::place::Place;
+use raftmq_chaos_tests::place::ServerSite;
 use raftmq_chaos_tests::{paths, until};
 use serde_json::{Value, json};
 
@@ -20,7 +20,7 @@ async fn every_official_client_signs_in_and_does_what_policies_allow() -> anyhow
     let directory = paths::scratch("sign-in")?;
     let first_user = format!("--first-user=admin:{SECRET}");
     let options = ["--require-auth=true", &first_user];
-    let place = |name: &str| Place::loopback(&directory, name);
+    let place = |name: &str| ServerSite::loopback(&directory, name);
     let cluster = Cluster::start_at(&directory, Size::default(), &options, place).await?;
     for command in [
         "topic create orders",

@@ -11,7 +11,7 @@ use raftmq::client::{
 };
 use raftmq_chaos_tests::cluster::{Cluster, Size};
 use raftmq_chaos_tests::disk::shim::{Settings, Shim};
-use raftmq_chaos_tests::place::Place;
+use raftmq_chaos_tests::place::ServerSite;
 use raftmq_chaos_tests::{judged, paths, until};
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -156,7 +156,7 @@ impl Group {
         let shims: Vec<Shim> =
             (0..size.brokers).map(|_| Shim::create()).collect::<Result<_, _>>()?;
         let place = |server: &str| {
-            let mut place = Place::loopback(&directory, server);
+            let mut place = ServerSite::loopback(&directory, server);
             let number = server.strip_prefix("broker-").and_then(|id| id.parse::<usize>().ok());
             if let Some(shim) = number.and_then(|id| shims.get(id - 1)) {
                 place.environment.extend(shim.environment());

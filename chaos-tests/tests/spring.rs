@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use raftmq_chaos_tests::cluster::{Cluster, Size};
-use raftmq_chaos_tests::place::Place;
+use raftmq_chaos_tests::place::ServerSite;
 use raftmq_chaos_tests::process::Process;
 use raftmq_chaos_tests::{paths, until};
 
@@ -24,7 +24,7 @@ async fn the_application_sends_and_receives_its_orders() -> anyhow::Result<()> {
     ensure!(copied.success() && built.success(), "could not build the example");
 
     let options = ["--auto-create-topics=true", "--auto-create-groups=true"];
-    let place = |name: &str| Place::loopback(&directory, name);
+    let place = |name: &str| ServerSite::loopback(&directory, name);
     let cluster = Cluster::start_at(&directory, Size::default(), &options, place).await?;
     let mut application = start(&directory, &cluster.endpoint())?;
     until("all orders", RECEIVED_WITHIN, async || {

@@ -25,7 +25,7 @@ use crate::handshake::handshake;
 use crate::limits::Limits;
 use crate::metrics::PortMetrics;
 use crate::metrics::Refusal;
-use crate::places::Place;
+use crate::places::ConnectionPlace;
 use crate::places::Places;
 use crate::tls;
 use crate::tls::Certificates;
@@ -215,7 +215,7 @@ impl Acceptor {
     }
 
     /// Finds out which protocol a new client speaks, and hands the connection out.
-    async fn open(self: Arc<Self>, tcp: TcpStream, peer: SocketAddr, mut place: Place) {
+    async fn open(self: Arc<Self>, tcp: TcpStream, peer: SocketAddr, mut place: ConnectionPlace) {
         let Self { protocol, metrics, ready, .. } = &*self;
         // Answers are small and wait for nothing: without this, Nagle's algorithm holds them back.
         let Ok(()) = tcp.set_nodelay(true) else { return };

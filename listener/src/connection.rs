@@ -24,7 +24,7 @@ use crate::connect::Stream;
 use crate::handshake::Opened;
 use crate::metrics::OpenGuard;
 use crate::places::Caller;
-use crate::places::Place;
+use crate::places::ConnectionPlace;
 
 /// What every HTTP/2 client sends first (RFC 9113, section 3.4).
 pub(crate) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -36,7 +36,7 @@ pub struct Connection {
     /// What was read of it, and the reader has not been given.
     read: Bytes,
     local_address: SocketAddr,
-    place: Place,
+    place: ConnectionPlace,
     _open: OpenGuard,
 }
 
@@ -72,7 +72,7 @@ impl Connection {
     pub(crate) fn new(
         opened: Opened,
         local_address: SocketAddr,
-        mut place: Place,
+        mut place: ConnectionPlace,
         open: OpenGuard,
     ) -> Self {
         let Opened { transport, role, read, .. } = opened;

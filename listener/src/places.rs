@@ -61,7 +61,7 @@ impl Open {
 }
 
 /// A taken place. Dropping it makes room.
-pub(crate) struct Place {
+pub(crate) struct ConnectionPlace {
     caller: Caller,
     /// `None`: it had to make room.
     replaced: Option<oneshot::Receiver<()>>,
@@ -124,12 +124,15 @@ impl Places {
     }
 
     /// A free place, if there is one.
-    pub(crate) fn take(self: &Arc<Self>, address: SocketAddr) -> Option<Place> {
+    pub(crate) fn take(self: &Arc<Self>, address: SocketAddr) -> Option<ConnectionPlace> {
         Some(self.place(address, self.free.clone().try_acquire_owned().ok()?))
     }
 
     /// The place of a connection that has to make room, if there is one.
-    pub(crate) async fn take_over(self: &Arc<Self>, address: SocketAddr) -> Option<Place> {
+    pub(crate) async fn take_over(
+        self: &Arc<Self>,
+        address: SocketAddr,
+    ) -> Option<ConnectionPlace> {
         let oldest = self.open.lock().replaced()?;
         // Its task notices at once and gives the place back. Who waits for it before that gets it: a port that shares
         // the places would take it otherwise.
@@ -138,17 +141,21 @@ impl Places {
         Some(self.place(address, permit.ok()?))
     }
 
-    fn place(self: &Arc<Self>, address: SocketAddr, permit: OwnedSemaphorePermit) -> Place {
+    fn place(
+        self: &Arc<Self>,
+        address: SocketAddr,
+        permit: OwnedSemaphorePermit,
+    ) -> ConnectionPlace {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, replaced) = oneshot::channel();
         self.open.lock().strangers.insert(id, sender);
         let (role, state) = (Role::Stranger, Arc::default());
         let caller = Caller { address, role, id, state, places: self.clone() };
-        Place { caller, replaced: Some(replaced), _permit: permit }
+        ConnectionPlace { caller, replaced: Some(replaced), _permit: permit }
     }
 }
 
-impl Place {
+impl ConnectionPlace {
     pub(crate) fn caller(&self) -> &Caller {
         &self.caller
     }
@@ -189,7 +196,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionPlace {
     fn drop(&mut self) {
         let Caller { id, places, .. } = &self.caller;
         let Open { strangers, kept } = &mut *places.open.lock();

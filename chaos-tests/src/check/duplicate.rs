@@ -17,7 +17,7 @@ use std::collections::{HashMap, HashSet};
 use super::chain::{Ack, Chain, Handed, Key};
 use super::judge::{Judge, ms};
 use super::operation::Outcome;
-use super::view::{Place, View, dead_letters_of};
+use super::view::{MessagePosition, View, dead_letters_of};
 use super::{Checker, Expectations, Finding};
 
 /// No value and no message id at two places; no delivery of a message that is still invisible or
@@ -45,7 +45,7 @@ pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
 
 /// Places where each value or message id was seen, with a line that shows it. Dead letters apart: they are in two topics by
 /// right.
-type Places<'a> = HashMap<(&'a str, &'a str), Vec<(Place<'a>, u64)>>;
+type Places<'a> = HashMap<(&'a str, &'a str), Vec<(MessagePosition<'a>, u64)>>;
 
 /// Judges places; returns how many values have one.
 fn stored_twice(view: &View<'_>, judge: &mut Judge) -> usize {

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use super::judge::{Judge, ms};
 use super::operation::{Operation, Outcome};
-use super::view::{Place, Receive, View, dead_letters_of};
+use super::view::{MessagePosition, Receive, View, dead_letters_of};
 use super::window::{SETTLING_NS, Window, calm_after, is_calm};
 use super::{Checker, Expectations, Finding};
 use crate::history::{Action, Kind};
@@ -120,7 +120,7 @@ fn fifo_groups<'a>(view: &View<'a>) -> BTreeSet<&'a str> {
     groups.filter(|group| !view.is_group_deleted(group)).collect()
 }
 
-type Places<'a> = HashMap<(&'a str, &'a str), (Place<'a>, u64)>;
+type Places<'a> = HashMap<(&'a str, &'a str), (MessagePosition<'a>, u64)>;
 
 fn judge_stored(
     message_group: &str,

@@ -15,7 +15,7 @@ use super::chain::{Chain, Key};
 use super::judge::{Judge, ms};
 use super::later::Later;
 use super::operation::Outcome;
-use super::view::{Place, Send, View, dead_letters_of};
+use super::view::{MessagePosition, Send, View, dead_letters_of};
 use super::{Checker, Expectations, Finding};
 use crate::history::Action;
 
@@ -144,7 +144,7 @@ struct Trimmed<'a> {
     /// Highest `min_offset` seen of each queue, and of each topic.
     queues: HashMap<(&'a str, u32), u64>,
     topics: HashMap<&'a str, u64>,
-    places: HashMap<(&'a str, &'a str), (Place<'a>, u64)>,
+    places: HashMap<(&'a str, &'a str), (MessagePosition<'a>, u64)>,
 }
 
 impl<'a> Trimmed<'a> {

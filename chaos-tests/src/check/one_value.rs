@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use super::judge::Judge;
 use super::operation::Outcome;
-use super::view::{Place, Sighting, View};
+use super::view::{MessagePosition, Sighting, View};
 use super::{Checker, Finding};
 
 /// Whatever is seen at a (topic, queue, offset), in any replica and any delivery at any time, is the
@@ -12,9 +12,9 @@ use super::{Checker, Finding};
 /// out.
 pub fn check(view: &View<'_>) -> Finding {
     let mut judge = Judge::new(Checker::OneValue);
-    let mut first: HashMap<Place<'_>, Sighting<'_>> = HashMap::new();
+    let mut first: HashMap<MessagePosition<'_>, Sighting<'_>> = HashMap::new();
     // Each other message once for a place, however often it is seen there.
-    let mut others: BTreeMap<(Place<'_>, &str, &str), Sighting<'_>> = BTreeMap::new();
+    let mut others: BTreeMap<(MessagePosition<'_>, &str, &str), Sighting<'_>> = BTreeMap::new();
     let mut seen_count = 0;
     for seen in view.sightings() {
         seen_count += 1;

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use super::judge::{Judge, ms};
-use super::view::{Place, Send, View};
+use super::view::{MessagePosition, Send, View};
 use super::{Checker, Finding};
 use crate::history::Kind;
 
@@ -25,7 +25,7 @@ pub fn check(view: &View<'_>) -> Finding {
 
 struct Placed<'v> {
     send: &'v Send<'v>,
-    place: Place<'v>,
+    place: MessagePosition<'v>,
     line: u64,
 }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use super::judge::Judge;
 use super::operation::{Operation, Outcome};
-use super::view::{Place, View};
+use super::view::{MessagePosition, View};
 use super::{Checker, Finding};
 use crate::history::{Action, Delivery};
 
@@ -131,7 +131,8 @@ impl Reading<'_> {
     /// What is in the queue in the end was pulled.
     fn judge_whole(&self, (group, topic, queue_id): &Key<'_>, view: &View<'_>, judge: &mut Judge) {
         let Some(drained) = view.drained() else { return };
-        let in_queue = |place: &Place<'_>| place.topic == *topic && place.queue_id == *queue_id;
+        let in_queue =
+            |place: &MessagePosition<'_>| place.topic == *topic && place.queue_id == *queue_id;
         let stored = view.stored.iter().filter(|one| one.event.index > drained.index);
         let there = stored.filter(|one| in_queue(&one.place));
         let there: BTreeMap<u64, u64> =

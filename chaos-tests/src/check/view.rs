@@ -56,7 +56,7 @@ pub(super) struct Admin<'a> {
 
 pub(super) struct Stored<'a> {
     pub node: &'a str,
-    pub place: Place<'a>,
+    pub place: MessagePosition<'a>,
     pub value: &'a str,
     pub message_id: &'a str,
     pub event: &'a Event,
@@ -75,13 +75,13 @@ pub(super) struct Status<'a> {
 
 /// Where a message lies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(super) struct Place<'a> {
+pub(super) struct MessagePosition<'a> {
     pub topic: &'a str,
     pub queue_id: u32,
     pub offset: u64,
 }
 
-impl std::fmt::Display for Place<'_> {
+impl std::fmt::Display for MessagePosition<'_> {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { topic, queue_id, offset } = self;
         write!(formatter, "topic {topic} queue {queue_id} offset {offset}")
@@ -90,7 +90,7 @@ impl std::fmt::Display for Place<'_> {
 
 /// A value seen at a place: in a replica, or in a delivery that tells it.
 pub(super) struct Sighting<'a> {
-    pub place: Place<'a>,
+    pub place: MessagePosition<'a>,
     pub value: &'a str,
     pub message_id: &'a str,
     /// The replica, or none for a delivery.
@@ -152,7 +152,7 @@ impl<'a> View<'a> {
         let node = event.node.as_deref().unwrap_or_default();
         match &event.action {
             Action::Stored { topic, queue_id, offset, value, message_id } => {
-                let place = Place { topic, queue_id: *queue_id, offset: *offset };
+                let place = MessagePosition { topic, queue_id: *queue_id, offset: *offset };
                 self.stored.push(Stored { node, place, value, message_id, event });
             }
             Action::Status { term, role, leader_id, commit_index, applied_index, state_hash } => {
@@ -233,7 +233,7 @@ impl<'a> View<'a> {
             let line = receive.operation.end.map_or(0, |end| end.index);
             receive.deliveries.iter().filter_map(move |delivery| {
                 let (queue_id, offset) = (delivery.queue_id?, delivery.offset?);
-                let place = Place { topic: receive.topic, queue_id, offset };
+                let place = MessagePosition { topic: receive.topic, queue_id, offset };
                 let (value, message_id) = (&*delivery.value, &*delivery.message_id);
                 Some(Sighting { place, value, message_id, node: None, line })
             })
@@ -247,7 +247,7 @@ impl<'a> View<'a> {
                 _ => ("", 0, &[][..]),
             };
             deliveries.iter().filter_map(move |delivery| {
-                let place = Place { topic, queue_id, offset: delivery.offset? };
+                let place = MessagePosition { topic, queue_id, offset: delivery.offset? };
                 let (value, message_id) = (&*delivery.value, &*delivery.message_id);
                 Some(Sighting { place, value, message_id, node: None, line })
             })
@@ -259,7 +259,7 @@ impl<'a> View<'a> {
     }
 
     /// Where each value of each topic lies, and the line that first shows it.
-    pub(super) fn places(&self) -> HashMap<(&'a str, &'a str), (Place<'a>, u64)> {
+    pub(super) fn places(&self) -> HashMap<(&'a str, &'a str), (MessagePosition<'a>, u64)> {
         let mut places = HashMap::new();
         for seen in self.sightings() {
             places.entry((seen.place.topic, seen.value)).or_insert((seen.place, seen.line));
@@ -307,7 +307,7 @@ mod tests {
         history.received_at("g", "b", 4, 9);
         let view = View::new(&history.events);
         let places = view.places();
-        assert_eq!(places[&("t", "a")].0, Place { topic: "t", queue_id: 3, offset: 8 });
-        assert_eq!(places[&("t", "b")].0, Place { topic: "t", queue_id: 4, offset: 9 });
+        assert_eq!(places[&("t", "a")].0, MessagePosition { topic: "t", queue_id: 3, offset: 8 });
+        assert_eq!(places[&("t", "b")].0, MessagePosition { topic: "t", queue_id: 4, offset: 9 });
     }
 }

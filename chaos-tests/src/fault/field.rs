@@ -15,7 +15,7 @@ use crate::drill::{Drill, Need, Options, Step};
 use crate::history::{Action, Recorder, Stage};
 use crate::load::Surge;
 use crate::net::Proxy;
-use crate::place::Place;
+use crate::place::ServerSite;
 
 /// Enough for a drill, small enough to fill.
 const VOLUME_BYTES: u64 = 512 << 20;
@@ -84,7 +84,7 @@ impl Field {
         }
 
         let place = |host: &str| {
-            let mut place = Place::loopback(directory, host);
+            let mut place = ServerSite::loopback(directory, host);
             place.front = network.as_ref().map(|network| network.front(host));
             if let Some(number) = brokers.iter().position(|broker| broker == host) {
                 place.environment.clone_from(&options.environment);

@@ -23,7 +23,7 @@ use anyhow::{Context, ensure};
 use libtest_mimic::{Arguments, Trial};
 use raftmq_chaos_tests::cluster::{Cluster, Size};
 use raftmq_chaos_tests::driver::{Client, Driver, EVENT_LIMIT, bodies};
-use raftmq_chaos_tests::place::Place;
+use raftmq_chaos_tests::place::ServerSite;
 use raftmq_chaos_tests::{paths, until};
 use raftmq_proto::v2::{DeadLetterQueue, MessageType};
 use raftmq_proto::{names, raftmq as wire};
@@ -257,7 +257,7 @@ impl Bench {
 
     async fn start(&self) -> anyhow::Result<Cluster> {
         let directory = &self.directory;
-        let place = |name: &str| Place::loopback(directory, name);
+        let place = |name: &str| ServerSite::loopback(directory, name);
         Cluster::start_at(directory, Size::default(), &BROKER_OPTIONS, place).await
     }
 }

@@ -63,7 +63,7 @@ pub struct BackupArgs {
 
 /// Where backups lie.
 #[derive(Args)]
-struct Place {
+struct BackupLocation {
     /// Where the backups are: a directory, or a URL such as s3://bucket/folder
     place: String,
 }
@@ -80,17 +80,17 @@ enum Verb {
     /// Copy the group at --admin; a follower does it, if one answers there
     Create {
         #[command(flatten)]
-        at: Place,
+        at: BackupLocation,
     },
     /// Show all backups, the oldest first
     List {
         #[command(flatten)]
-        at: Place,
+        at: BackupLocation,
     },
     /// Check a backup: restore it into a temporary directory, read all of it, and delete the copy
     Verify {
         #[command(flatten)]
-        at: Place,
+        at: BackupLocation,
         #[command(flatten)]
         choice: Choice,
         /// Directory with room for the whole backup [default: the system's temporary directory]
@@ -100,7 +100,7 @@ enum Verb {
     /// Restore a backup into an empty data directory, for the first node of a new group
     Restore {
         #[command(flatten)]
-        at: Place,
+        at: BackupLocation,
         #[command(flatten)]
         choice: Choice,
         /// Data directory of the node; made when it is missing
