@@ -88,7 +88,8 @@ pub(crate) struct Receive {
     pub(crate) attempt_hash: u64,
     /// The client goes on with the next message of an answer when one has failed, so that of each message group an
     /// answer may hold only one.
-    pub(crate) one_of_each_group: bool,
+    #[serde(rename = "one_of_each_group")]
+    pub(crate) one_per_message_group: bool,
 }
 
 /// A message that was handed out.
@@ -299,7 +300,7 @@ impl Taker<'_> {
         let one_lite_topic =
             lite && node.clients.kind(&caller.client_id) != Some(ClientKind::LiteSimpleConsumer);
         // The messages of a lite topic are one message group.
-        let count = if lite && receive.one_of_each_group { 1 } else { count };
+        let count = if lite && receive.one_per_message_group { 1 } else { count };
         let filter_hash = receive.filter.hash();
         // An earlier version does not write it down.
         let is_noted = filter_hash != 0 && node.raft.feature_level() >= 1;
@@ -339,7 +340,7 @@ impl Taker<'_> {
                     attempt_hash: receive.attempt_hash,
                     by_priority,
                     one_lite_topic,
-                    one_of_each_group: receive.one_of_each_group,
+                    one_per_message_group: receive.one_per_message_group,
                     judged,
                     known: &known,
                 };
@@ -724,7 +725,7 @@ pub(super) mod tests {
             invisible: Duration::from_secs(30),
             renew: false,
             attempt_hash: 0,
-            one_of_each_group: false,
+            one_per_message_group: false,
         }
     }
 

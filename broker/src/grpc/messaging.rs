@@ -861,7 +861,7 @@ mod tests {
             let request = request(language, receive);
             let caller = service.caller("receive_message", &request).unwrap();
             let receive = receive::receive(request.get_ref(), &caller).unwrap();
-            assert_eq!(receive.one_of_each_group, expected, "{language}");
+            assert_eq!(receive.one_per_message_group, expected, "{language}");
         }
         raft.shutdown().await;
     }

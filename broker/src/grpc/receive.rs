@@ -54,7 +54,7 @@ pub(crate) fn receive(
         renew: request.auto_renew,
         attempt_hash: group_hash(request.attempt_id.as_deref()),
         // The push consumers for Go and C#.
-        one_of_each_group: request.auto_renew && matches!(&*caller.language, "GO" | "DOTNET"),
+        one_per_message_group: request.auto_renew && matches!(&*caller.language, "GO" | "DOTNET"),
     })
 }
 

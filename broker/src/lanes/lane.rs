@@ -593,7 +593,7 @@ mod tests {
             attempt_hash: 0,
             by_priority: false,
             one_lite_topic: false,
-            one_of_each_group: false,
+            one_per_message_group: false,
             judged,
             known,
         };

@@ -443,7 +443,7 @@ mod tests {
             attempt_hash: 0,
             by_priority: false,
             one_lite_topic: true,
-            one_of_each_group: false,
+            one_per_message_group: false,
             judged: &judged,
             known: &known,
         };

@@ -72,7 +72,7 @@ pub(crate) struct Request<'a> {
     /// An answer has messages of one lite topic.
     pub(crate) one_lite_topic: bool,
     /// An answer has one message of each message group.
-    pub(crate) one_of_each_group: bool,
+    pub(crate) one_per_message_group: bool,
     /// What filters that look at properties say.
     pub(crate) judged: &'a Judged,
     /// What was read for it.
@@ -178,8 +178,8 @@ impl View<'_> {
         }
         let progress = self.consumption.progress(queue_id);
         progress.is_none_or(|progress| {
-            let mut before = progress.before_in_group(group_hash, offset);
-            let together = !self.request.one_of_each_group;
+            let mut before = progress.before_in_message_group(group_hash, offset);
+            let together = !self.request.one_per_message_group;
             before.all(|before| together && selection.entries.contains_key(&(queue_id, before)))
         })
     }
@@ -534,7 +534,7 @@ impl Reservations {
     ) {
         let Some(progress) = view.consumption.progress(queue_id) else { return };
         let Some(offsets) = progress.message_groups.get(&group_hash) else { return };
-        if view.request.one_of_each_group || selection.is_full(view.request) {
+        if view.request.one_per_message_group || selection.is_full(view.request) {
             return;
         }
         let behind = match progress.behind_count {
@@ -715,7 +715,7 @@ impl Reservations {
                     part.taken_groups.push(group_hash);
                 }
                 selection.add(id, offset, entry);
-                if request.one_of_each_group && group_hash != 0 {
+                if request.one_per_message_group && group_hash != 0 {
                     selection.blocked.insert((id, group_hash));
                 }
             } else {

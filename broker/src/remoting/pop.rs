@@ -136,7 +136,7 @@ pub(super) async fn receive(
         invisible: Duration::from_millis(invisible_ms),
         renew: false,
         attempt_hash: 0,
-        one_of_each_group: true,
+        one_per_message_group: true,
     };
     let clients = &session.service.node.clients;
     let (client_id, group) = (&caller.client_id, &receive.group);

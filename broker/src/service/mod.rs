@@ -357,7 +357,7 @@ mod tests {
             invisible: Duration::from_secs(30),
             renew: false,
             attempt_hash: 0,
-            one_of_each_group: false,
+            one_per_message_group: false,
         };
         let (filter, queue_id, offset, count, commit) = (Filter::All, 0, 7, 1, None);
         let pull = Pull { topic, group, queue_id, offset, filter, count, wait, commit };

@@ -163,7 +163,7 @@ impl Progress {
     }
 
     /// Offsets before `offset` that are not consumed, of its message group.
-    pub(crate) fn before_in_group(
+    pub(crate) fn before_in_message_group(
         &self,
         group_hash: u64,
         offset: u64,
@@ -173,7 +173,11 @@ impl Progress {
     }
 
     /// Offsets after `offset` that are out or held back, of its message group.
-    fn after_in_group(&self, group_hash: u64, offset: u64) -> impl Iterator<Item = u64> + '_ {
+    fn after_in_message_group(
+        &self,
+        group_hash: u64,
+        offset: u64,
+    ) -> impl Iterator<Item = u64> + '_ {
         let group = self.message_groups.get(&group_hash).filter(|_| group_hash != 0);
         group.into_iter().flat_map(move |offsets| offsets.range(offset + 1..).copied())
     }
@@ -399,8 +403,8 @@ impl Consumption {
         let (is_held_back, group_hash) = (delivery.is_held_back(), delivery.group_hash());
         let progress = self.queue(queue_id);
         progress.put(offset, delivery);
-        let first = progress.before_in_group(group_hash, offset).next().is_none();
-        let after = progress.after_in_group(group_hash, offset).next();
+        let first = progress.before_in_message_group(group_hash, offset).next().is_none();
+        let after = progress.after_in_message_group(group_hash, offset).next();
         if is_held_back && first {
             self.ready.insert((queue_id, offset));
         }

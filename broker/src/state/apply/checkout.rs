@@ -169,7 +169,7 @@ impl Step<'_> {
     ) -> bool {
         let Some(consumption) = state.consumptions.get(&ids) else { return true };
         let Some(progress) = consumption.progress(queue_id) else { return true };
-        progress.before_in_group(group_hash, offset).all(|before| {
+        progress.before_in_message_group(group_hash, offset).all(|before| {
             let record = progress.inflight.get(&before).and_then(Delivery::out);
             record.is_some_and(|record| record.nonce == self.nonce())
         })
