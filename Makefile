@@ -9,7 +9,7 @@
 # make console    every page of the console in a browser, with screenshots
 # make bench      measure, and write the table in docs/performance.md; with OLD=path/to/raftmq compare the two, in turns
 # make bench-scale  the same under background load, all of it or ROWS="topics backlog"
-# make bench-peers  sends to RaftMQ and to Apache RocketMQ, side by side (downloads; five minutes)
+# make bench-peers  sends to and reads from RaftMQ and Apache RocketMQ, side by side (downloads; eight minutes)
 # make k8s-test   install into a real Kubernetes, kill and roll it under load (needs root, K8S_LAB)
 # make upgrade    go back to the version in OLD=path/to/raftmq and up again, under load (needs Java and Maven)
 # make release    archives of this version in target/release-VERSION (docs/upgrades.md)
@@ -244,6 +244,7 @@ bench-scale: build-release
 bench-peers: setup
 	$(CARGO) build --release --locked -p raftmq -p raftmq-chaos-tests
 	python3 docs/bench_peers.py
+	RAFTMQ_BIN=$(CARGO_TARGET_DIR)/release/raftmq RUST_LOG=info $(TEST) --test migrate -- --ignored --nocapture
 
 k8s-test: build-release
 	deploy/k8s-test.sh

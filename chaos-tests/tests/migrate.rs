@@ -1,4 +1,5 @@
-//! `raftmq migrate` between Apache RocketMQ and RaftMQ, with real servers and a real client.
+//! `raftmq migrate` between Apache RocketMQ and RaftMQ, with real servers and a real client; and how fast that client
+//! reads from each.
 
 use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
@@ -7,16 +8,20 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use raftmq_chaos_tests::cluster::{Cluster, Size};
 use raftmq_chaos_tests::driver::{Client, Driver, bodies};
-use raftmq_chaos_tests::paths;
 use raftmq_chaos_tests::rocketmq::single::RocketMq;
-use raftmq_chaos_tests::until;
+use raftmq_chaos_tests::{judged, paths, until};
 use raftmq_proto::names;
-use serde_json::json;
+use raftmq_proto::raftmq::CreateTopicRequest;
+use serde_json::{Value, json};
 
 const START_LIMIT: Duration = Duration::from_secs(120);
 const COPY_LIMIT: Duration = Duration::from_secs(90);
 const CONSUMED: usize = 40;
 const SENT: usize = 400;
+/// Messages of 1 KiB that a consumer catches up with.
+const BACKLOG: u64 = 200_000;
+/// How often that is measured, after a round that warms up.
+const ROUNDS: usize = 3;
 
 async fn create_topic(driver: &Driver, topic: &str) -> anyhow::Result<()> {
     let create = ["updateTopic", "-c", "DefaultCluster", "-t", topic, "-r", "4", "-w", "4"];
@@ -173,5 +178,81 @@ async fn a_topic_moves_with_its_groups_and_back() -> anyhow::Result<()> {
     migrated(&new.endpoint(), &old.name_server, "back").await?;
     before.consumer("back", "others", "back", json!({})).await?;
     before.until_events("back", CONSUMED).await?;
+    Ok(())
+}
+
+/// Sends to the topic `bench` until it has the backlog, or a little more.
+async fn fill(name_server: &str) -> anyhow::Result<()> {
+    let mut sent = 0;
+    until("the backlog", COPY_LIMIT, async || {
+        let mut command = Command::new(paths::binary()?);
+        command.args(["bench", "send", "--classic", "--output=json", "--endpoint", name_server]);
+        command.args(["--messages-per-request=32", "--concurrency=16", "--rate=51200"]);
+        command.args(["--seconds=1", "--warmup-seconds=0"]);
+        let output = tokio::task::spawn_blocking(move || command.output()).await??;
+        let report: Value = serde_json::from_slice(&output.stdout)
+            .with_context(|| String::from_utf8_lossy(&output.stderr).into_owned())?;
+        sent += report["messages"].as_u64().context("no count")?;
+        ensure!(sent >= BACKLOG, "{sent} are sent, the last ones so: {report}");
+        Ok(())
+    })
+    .await
+}
+
+/// Messages a second that a new group reads of the backlog, from the first message on.
+async fn catch_up(driver: &Driver, group: &str) -> anyhow::Result<u64> {
+    driver.consumer(group, group, "bench", json!({ "kind": "count", "count": BACKLOG })).await?;
+    let events = driver.until_events(group, 1).await?;
+    driver.ask("stop", group, json!({})).await?;
+    Ok(BACKLOG * 1_000_000_000 / events[0]["took_ns"].as_u64().context("no time")?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "measures: `make bench-peers` runs it with a release build"]
+async fn a_classic_consumer_catches_up_as_fast_as_from_rocketmq() -> anyhow::Result<()> {
+    let directory = paths::scratch("catch-up")?;
+    Client::ClassicJava.build()?;
+    let start = |name: &str, name_server: &str| {
+        Driver::start(Client::ClassicJava, name_server, &directory.join(name))
+    };
+    let rocketmq = RocketMq::start(&directory)?;
+    let driver = start("client", &rocketmq.name_server)?;
+    create_topic(&driver, "bench").await?;
+    fill(&rocketmq.name_server).await?;
+    let mut servers = vec![("RocketMQ, one broker", driver, Vec::new())];
+
+    let groups = Vec::from_iter((0..=ROUNDS).map(|round| format!("round-{round}")));
+    // As many queues as at RocketMQ.
+    let topic = CreateTopicRequest { name: "bench".into(), queue_count: 4, ..Default::default() };
+    let mut clusters = Vec::new();
+    for (name, brokers) in [("RaftMQ, one node", 1), ("RaftMQ, three nodes", 3)] {
+        let own = directory.join(format!("raftmq-{brokers}"));
+        std::fs::create_dir_all(&own)?;
+        let cluster = Cluster::start(&own, Size { brokers, ..Size::default() }).await?;
+        cluster.create(&[], &groups).await?;
+        cluster.create_as(std::slice::from_ref(&topic), &[]).await?;
+        fill(&cluster.endpoint()).await?;
+        servers.push((name, start(&format!("client-{brokers}"), &cluster.endpoint())?, Vec::new()));
+        clusters.push(cluster);
+    }
+
+    // In turns, so that other work on the machine slows all alike.
+    for group in &groups {
+        for (name, driver, rates) in &mut servers {
+            rates.push(catch_up(driver, group).await.context(*name)?);
+        }
+    }
+    let mut medians = Vec::new();
+    for (name, _, mut rates) in servers {
+        let warm = &mut rates[1..];
+        warm.sort_unstable();
+        println!("{name}: {} messages/s, the median of {warm:?}", warm[ROUNDS / 2]);
+        medians.push(warm[ROUNDS / 2]);
+    }
+    // More than a gigabyte.
+    drop((rocketmq, clusters));
+    std::fs::remove_dir_all(&directory)?;
+    let is_slower = judged(medians[0]).is_some_and(|wanted| medians[1] < wanted);
+    ensure!(!is_slower, "RaftMQ with one node is slower than RocketMQ");
     Ok(())
 }

@@ -5,6 +5,7 @@ import java.lang.reflect.Method;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.atomic.AtomicLong;
 import org.apache.rocketmq.client.consumer.DefaultLitePullConsumer;
 import org.apache.rocketmq.client.consumer.DefaultMQPullConsumer;
 import org.apache.rocketmq.client.consumer.DefaultMQPushConsumer;
@@ -94,6 +95,7 @@ final class Consumers {
                 DefaultMQPushConsumer.class.getMethod("setClientRebalance", boolean.class).invoke(consumer, false);
             }
             switch (Main.text(command, "kind", "push")) {
+                case "count" -> count(id, command.get("count").getAsLong());
                 case "orderly" -> consumer.registerMessageListener((MessageListenerOrderly) (messages, context) ->
                         consume(id, messages) ? ConsumeOrderlyStatus.SUCCESS
                                 : ConsumeOrderlyStatus.SUSPEND_CURRENT_QUEUE_A_MOMENT);
@@ -102,6 +104,25 @@ final class Consumers {
                                 : ConsumeConcurrentlyStatus.RECONSUME_LATER);
             }
             consumer.start();
+        }
+
+        /** Only counts messages, and reports once how long it took from the first to the last of {@code goal}. */
+        private void count(String id, long goal) {
+            AtomicLong counted = new AtomicLong();
+            AtomicLong firstNs = new AtomicLong();
+            // A task for each message would make the client slower than the brokers.
+            consumer.setConsumeMessageBatchMaxSize(consumer.getPullBatchSize());
+            consumer.registerMessageListener((MessageListenerConcurrently) (messages, context) -> {
+                firstNs.compareAndSet(0, System.nanoTime());
+                long before = counted.getAndAdd(messages.size());
+                if (before < goal && before + messages.size() >= goal) {
+                    JsonObject event = new JsonObject();
+                    event.addProperty("id", id);
+                    event.addProperty("took_ns", System.nanoTime() - firstNs.get());
+                    Main.write(event);
+                }
+                return ConsumeConcurrentlyStatus.CONSUME_SUCCESS;
+            });
         }
 
         /** The type of the model is in another package in each version of the client. */
