@@ -142,6 +142,9 @@ pub(crate) struct CommitOffset {
     pub(crate) group: String,
     pub(crate) queue_id: i64,
     pub(crate) offset: i64,
+    /// The caller is a classic client that has consumed in some group, and so is no tool.
+    #[serde(default)]
+    pub(crate) has_consumed: bool,
 }
 
 impl Call for CommitOffset {
@@ -168,7 +171,8 @@ impl Call for CommitOffset {
 }
 
 impl CommitOffset {
-    /// Whether another member of the group reads the queue in order now, so that it says how far the group is.
+    /// Whether others say how far the group is: another member reads the queue in order now, or the caller has left the
+    /// group and would set the remaining members back.
     fn is_late(&self, node: &Node, caller: &Caller) -> bool {
         let state = node.state.read();
         let group_id = state.group(&self.group).map(|group| group.id);
@@ -178,8 +182,13 @@ impl CommitOffset {
         let is_locked = |lock: &wire::LockRecord| {
             lock.client_id != caller.client_id && lock.until_ms > clock::not_before(state.time_ms)
         };
-        // Tools set offsets too, and are no members.
-        lock.is_some_and(is_locked) && node.clients.is_member(&caller.client_id, &self.group)
+        if node.clients.is_member(&caller.client_id, &self.group) {
+            return lock.is_some_and(is_locked);
+        }
+        let progress = consumption.and_then(|it| it.progress(self.queue_id as u32));
+        let goes_back = progress.is_some_and(|it| (self.offset as u64) < it.commit_offset());
+        // Tools are no members either, and may set a group back.
+        self.has_consumed && goes_back && node.clients.is_divided(&self.group)
     }
 }
 

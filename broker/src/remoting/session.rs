@@ -106,6 +106,8 @@ struct Known {
     stream: Option<u64>,
     /// Who said so.
     access: Access,
+    /// Whether it has ever named a consumer group in a heartbeat on this connection.
+    has_consumed: bool,
 }
 
 /// A response, and the memory that it takes until it is sent.
@@ -456,6 +458,18 @@ impl Session {
         self.client.lock().is_some()
     }
 
+    /// Whether the client is a member of a consumer group, or was one.
+    pub(super) fn has_consumed(&self) -> bool {
+        self.client.lock().as_ref().is_some_and(|known| known.has_consumed)
+    }
+
+    /// The client has said that it is a member of a consumer group.
+    pub(super) fn note_consumer(&self) {
+        if let Some(known) = self.client.lock().as_mut() {
+            known.has_consumed = true;
+        }
+    }
+
     /// Whether the connection is that of a client with another id.
     pub(super) fn is_of_another(&self, id: &str) -> bool {
         self.client.lock().as_ref().is_some_and(|known| known.id != id)
@@ -470,7 +484,7 @@ impl Session {
         }
         let stream = self.service.node.clients.stream_opened(id, self.notices.clone());
         let (id, language, access) = (id.clone(), language.clone(), access.clone());
-        let before = client.replace(Known { id, language, stream, access });
+        let before = client.replace(Known { id, language, stream, access, has_consumed: false });
         drop(client);
         self.left(before);
     }

@@ -616,6 +616,29 @@ async fn who_reads_a_queue_in_order_says_how_far_the_group_is() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_has_left_does_not_set_the_others_back() {
+    let (cluster, mut tool) = start().await;
+    for body in ["a", "b", "c"] {
+        tool.send("t", &[], body).await;
+    }
+    let (mut left, mut stays) = (Client::new(&cluster).await, Client::new(&cluster).await);
+    left.heartbeat("left", "*", 1).await;
+    stays.heartbeat("stays", "*", 1).await;
+    let leave = |id: &str| [("clientID", id.to_owned()), ("consumerGroup", "g".to_owned())];
+    left.ask(codes::UNREGISTER_CLIENT, &leave("left"), "").await;
+    assert_eq!(stays.commit(2).await, "2");
+    assert_eq!(left.commit(1).await, "2", "a late commit set the group back");
+    assert_eq!(left.commit(3).await, "3", "its last commit is lost");
+    assert_eq!(stays.commit(2).await, "2", "a member cannot seek");
+    // Tools in Java send heartbeats, too.
+    let heartbeat = json!({ "clientID": "tool", "producerDataSet": [{ "groupName": "inner" }] });
+    tool.ask(codes::HEART_BEAT, &[], heartbeat.to_string()).await;
+    assert_eq!(tool.commit(1).await, "1");
+    stays.ask(codes::UNREGISTER_CLIENT, &leave("stays"), "").await;
+    assert_eq!(stays.commit(0).await, "0", "the last member cannot reset its group");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_group_misses_nothing_of_a_new_topic_that_a_follower_does_not_have_yet() {
     let cluster = Cluster::start(3).await;
     cluster.create("t", "g").await;
