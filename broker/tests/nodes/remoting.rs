@@ -578,6 +578,31 @@ async fn tools_find_every_field_that_they_insist_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_figures_of_all_broker_names_add_up_to_what_was_sent() {
+    // Three does not divide it.
+    const SENT: u64 = 7;
+    let (_cluster, mut tool) = start().await;
+    let at = |number: u64| ("bname", format!("broker-a.{}", number % 3));
+    for number in 0..SENT {
+        let fields = [at(number), ("topic", "t".into()), ("queueId", "0".into())];
+        let sent = tool.ask(codes::SEND_MESSAGE, &fields, number.to_string()).await;
+        assert_eq!(sent.code, codes::SUCCESS, "{sent:?}");
+    }
+    let (mut total, mut of_topic, mut per_second) = (0, 0, 0.0);
+    for number in 0..3 {
+        let runtime = tool.ask(codes::GET_BROKER_RUNTIME_INFO, &[at(number)], "").await;
+        let runtime: serde_json::Value = serde_json::from_slice(&runtime.body).unwrap();
+        total += runtime["table"]["msgPutTotalTodayNow"].as_str().unwrap().parse::<u64>().unwrap();
+        let fields = [at(number), ("statsName", "TOPIC_PUT_NUMS".into()), ("statsKey", "t".into())];
+        let stats = tool.ask(codes::VIEW_BROKER_STATS_DATA, &fields, "").await;
+        let stats: serde_json::Value = serde_json::from_slice(&stats.body).unwrap();
+        of_topic += stats["statsHour"]["sum"].as_u64().unwrap();
+        per_second += stats["statsHour"]["tps"].as_f64().unwrap();
+    }
+    assert_eq!([total, of_topic, f64::round(per_second * 3600.0) as u64], [SENT; 3]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_topic_that_is_made_anew_is_read_from_its_beginning() {
     let (cluster, mut client) = start().await;
     for number in 0..3 {
