@@ -664,6 +664,49 @@ async fn a_member_that_has_left_does_not_set_the_others_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_lock_survives_the_leader() {
+    /// How long a client relies on a lock without renewing it.
+    const RELIED_ON: Duration = Duration::from_secs(30);
+    let mut cluster = Cluster::start(3).await;
+    cluster.create("t", "g").await;
+    cluster.agree().await;
+    let leader = cluster.leader().await;
+    let mut client = Client(TcpStream::connect(cluster.address((leader + 1) % 3)).await.unwrap());
+    let mut gets_lock = async |id: &str| {
+        let queue = json!({ "topic": "t", "brokerName": "broker-a.0", "queueId": 0 });
+        let lock = json!({ "consumerGroup": "g", "clientId": id, "mqSet": [queue] }).to_string();
+        let answer = client.lock(&lock).await;
+        assert_eq!(answer.code, codes::SUCCESS, "{}", answer.remark);
+        let locked: serde_json::Value = serde_json::from_slice(&answer.body).unwrap();
+        !locked["lockOKMQSet"].as_array().unwrap().is_empty()
+    };
+    let since = Instant::now();
+    assert!(gets_lock("a").await);
+    cluster.stop_node(leader).await;
+    let got = [gets_lock("b").await, gets_lock("a").await];
+    assert!(got == [false, true] || since.elapsed() > RELIED_ON, "b and a got {got:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_node_finds_a_message_by_its_offset_id() {
+    let cluster = Cluster::start(3).await;
+    cluster.create("t", "g").await;
+    cluster.agree().await;
+    let connect = async |node| Client(TcpStream::connect(cluster.address(node)).await.unwrap());
+    let sent = connect(cluster.leader().await).await.send("t", &[], "x").await;
+    assert_eq!(sent.code, codes::SUCCESS, "{sent:?}");
+    // The address of the node comes first.
+    let place = i64::from_str_radix(&sent.text("msgId")[16..], 16).unwrap();
+    cluster.agree().await;
+    for node in 0..3 {
+        let fields = [("offset", place.to_string())];
+        let found = connect(node).await.ask(codes::VIEW_MESSAGE_BY_ID, &fields, "").await;
+        assert_eq!(found.code, codes::SUCCESS, "node {node}: {}", found.remark);
+        assert_eq!(&Record::decode_all(found.body).unwrap()[0].body[..], b"x");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_group_misses_nothing_of_a_new_topic_that_a_follower_does_not_have_yet() {
     let cluster = Cluster::start(3).await;
     cluster.create("t", "g").await;
