@@ -2,19 +2,42 @@
 
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use raftmq_chaos_tests::cluster::now_ms;
+use raftmq_chaos_tests::driver::{Driver, EVENT_LIMIT};
+use raftmq_chaos_tests::{judged, until};
 use serde_json::{Value, json};
 
 use crate::Stage;
 
 /// How long a new division of the queues may take on a busy machine. Clients that are not told look every 20 s.
 const MOVED_WITHIN_MS: u64 = 10_000;
+/// The same where speed is judged: a second for the brokers, and one for the client. It has to start or stop, and Java 5
+/// divides the queues at most once a second.
+const JUDGED_WITHIN_MS: u64 = 1_000 + 1_000;
+/// Time for both members to read only their own queues.
+const SETTLED: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(20);
+
+/// Milliseconds from `since_ms` until a consumer gets a message that `counts`.
+async fn first_after(
+    driver: &Driver,
+    consumer: &str,
+    since_ms: u64,
+    counts: impl Fn(&Value) -> bool,
+) -> anyhow::Result<u64> {
+    until(&format!("a message for {consumer}"), EVENT_LIMIT, async || {
+        let events = driver.events(consumer);
+        let counted = events.iter().filter(|event| counts(event));
+        let after_ms = counted.filter_map(|event| event["at_ms"].as_u64()?.checked_sub(since_ms));
+        after_ms.min().context("none has come")
+    })
+    .await
+}
 
 pub async fn queues_move_within_a_second(stage: &Stage<'_>) -> anyhow::Result<()> {
     let (driver, topic, group) = (stage.driver, stage.topic(8).await?, stage.name("group"));
-    let (producer, stays, goes) = (stage.name("producer"), stage.name("stays"), stage.name("goes"));
+    let (producer, stays) = (stage.name("producer"), stage.name("stays"));
     driver.consumer(&stays, &group, &topic, json!({})).await?;
     driver.producer(&producer, &topic, json!({})).await?;
     let another = stage.another_driver("another")?;
@@ -29,31 +52,36 @@ pub async fn queues_move_within_a_second(stage: &Stage<'_>) -> anyhow::Result<()
         }
         Ok(())
     };
+    // Returns how long the new member waited, and the messages that it got.
+    let join = async |driver: &Driver, member: &str| {
+        let since_ms = now_ms();
+        driver.consumer(member, &group, &topic, json!({})).await?;
+        let waited_ms = first_after(driver, member, since_ms, |_| true).await?;
+        tokio::time::sleep(SETTLED).await;
+        anyhow::Ok((waited_ms, driver.events(member)))
+    };
+    let take_over = async |since_ms: u64, got: &[Value]| {
+        let has_moved = |event: &Value| got.iter().any(|it| it["queue"] == event["queue"]);
+        first_after(driver, &stays, since_ms, has_moved).await
+    };
     let moving = async {
         another.until_events(&warm, 1).await?;
-        let comes_ms = now_ms();
-        another.consumer(&goes, &group, &topic, json!({})).await?;
-        let first = another.until_events(&goes, 1).await?;
-        tokio::time::sleep(Duration::from_secs(3)).await;
-        let dies_ms = now_ms();
+        let (ends, dies) = (stage.name("ends"), stage.name("dies"));
+        let (came_ms, got) = join(&another, &ends).await?;
+        let since_ms = now_ms();
+        another.ask("stop", &ends, json!({})).await?;
+        let ended_ms = take_over(since_ms, &got).await?;
+        let (_, got) = join(&another, &dies).await?;
+        let since_ms = now_ms();
         drop(another);
-        tokio::time::sleep(Duration::from_secs(5)).await;
-        anyhow::Ok((comes_ms, first, dies_ms))
+        anyhow::Ok([came_ms, ended_ms, take_over(since_ms, &got).await?])
     };
-    let (comes_ms, first, dies_ms) = tokio::select! {
+    let moved_ms = tokio::select! {
         moved = moving => moved?,
         ended = sending => return ended,
     };
-    let at_ms = |event: &Value| event["at_ms"].as_u64().unwrap_or(0);
-    let got_ms = at_ms(&first[0]).saturating_sub(comes_ms);
-    // Messages of the queues that the dead one had.
-    let late = driver.events(&stays).into_iter().filter(|it| at_ms(it) > dies_ms);
-    let waited_ms =
-        late.map(|it| at_ms(&it).saturating_sub(it["born_ms"].as_u64().unwrap_or(0))).max();
-    println!(
-        "a new member got a message after {got_ms} ms; that of a dead one waited {waited_ms:?} ms"
-    );
-    ensure!(got_ms < MOVED_WITHIN_MS, "{got_ms} ms");
-    ensure!(waited_ms.is_some_and(|it| it < MOVED_WITHIN_MS), "{waited_ms:?} ms");
+    println!("ms until queues moved when a member came, ended, and was killed: {moved_ms:?}");
+    let limit_ms = judged(JUDGED_WITHIN_MS).unwrap_or(MOVED_WITHIN_MS);
+    ensure!(moved_ms.iter().all(|it| *it < limit_ms), "{moved_ms:?} ms");
     Ok(())
 }
