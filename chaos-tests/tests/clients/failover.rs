@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use futures::future::try_join_all;
 use raftmq_chaos_tests::cluster::{Cluster, Size};
 use raftmq_chaos_tests::driver::{Driver, bodies};
-use raftmq_chaos_tests::until;
+use raftmq_chaos_tests::{judged, until};
 use raftmq_proto::raftmq::{CreateTopicRequest, RouteMember};
 use raftmq_proto::remoting::route;
 use raftmq_proto::v2::MessageType;
@@ -169,26 +169,68 @@ async fn named_follower(cluster: &Cluster) -> anyhow::Result<usize> {
     .await
 }
 
-pub async fn queues_of_a_dead_follower_rest_for_half_a_minute(
-    stage: &Stage<'_>,
-) -> anyhow::Result<()> {
-    let topic = stage.name("topic");
-    let (mut cluster, driver) = start(stage).await?;
-    cluster.create(std::slice::from_ref(&topic), &[]).await?;
-    let follower = named_follower(&cluster).await?;
-    start_producer(&driver, &topic).await?;
-    driver.send("producer", &topic, &["before"], json!({})).await?;
-    cluster.kill(follower)?;
-    let killed = Instant::now();
+/// Sends until each broker name has taken a message; returns the bodies.
+async fn send_to_all_names(
+    driver: &Driver,
+    producer: &str,
+    topic: &str,
+    killed: Instant,
+) -> anyhow::Result<Vec<String>> {
     let mut resting = BTreeSet::from(["broker-a.0", "broker-a.1", "broker-a.2"]);
+    let mut all = Vec::new();
     while !resting.is_empty() {
+        let body = format!("{producer} {}", all.len());
         // It goes to another name at once.
-        let sent = driver.send("producer", &topic, &["after"], json!({})).await;
+        let sent = driver.send(producer, topic, &[&body], json!({})).await;
         let sent = sent.context("a send failed")?;
         resting.remove(sent["broker"].as_str().context("no broker name")?);
         ensure!(killed.elapsed() <= REST_MAX, "no message went to {resting:?} in {REST_MAX:?}");
+        all.push(body);
         tokio::time::sleep(PAUSE).await;
     }
-    println!("the queues of a dead follower rested for {:?}", killed.elapsed());
+    Ok(all)
+}
+
+pub async fn queues_of_a_dead_follower_rest_for_half_a_minute(
+    stage: &Stage<'_>,
+) -> anyhow::Result<()> {
+    let (topic, group) = (stage.name("topic"), stage.name("group"));
+    let (mut cluster, driver) = start(stage).await?;
+    cluster.create(std::slice::from_ref(&topic), std::slice::from_ref(&group)).await?;
+    let follower = named_follower(&cluster).await?;
+    driver.consumer("consumer", &group, &topic, json!({})).await?;
+    start_producer(&driver, &topic).await?;
+    driver.send("producer", &topic, &["before"], json!({})).await?;
+    driver.until_events("consumer", 1).await?;
+    cluster.kill(follower)?;
+    let killed = Instant::now();
+    let sending = async {
+        send_to_all_names(&driver, "producer", &topic, killed).await?;
+        anyhow::Ok(killed.elapsed())
+    };
+    let reading = async {
+        until("a route without the dead follower", ROUTE_LIMIT, async || {
+            ensure!(named_follower(&cluster).await? != follower, "it still has its name");
+            Ok(())
+        })
+        .await?;
+        // A new producer has the new route, so that messages wait for the consumer in the queues that rest.
+        driver.producer("new", &topic, json!({ "timeout_ms": 10_000 })).await?;
+        let sent = send_to_all_names(&driver, "new", &topic, killed).await?;
+        until("messages of all broker names", DRAIN_LIMIT, async || {
+            let events = driver.events("consumer");
+            let got = bodies(&events);
+            let lacking = sent.iter().find(|body| !got.contains(&body.as_str()));
+            ensure!(lacking.is_none(), "{lacking:?} is missing");
+            Ok(())
+        })
+        .await?;
+        anyhow::Ok(killed.elapsed())
+    };
+    let (sent, read) = tokio::try_join!(sending, reading)?;
+    println!(
+        "the queues of a dead follower took messages after {sent:?}, and were read after {read:?}"
+    );
+    ensure!(judged(REST_MAX).is_none_or(|limit| read <= limit), "they were read after {read:?}");
     Ok(())
 }
