@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use anyhow::{Context, ensure};
+use raftmq_chaos_tests::cluster::now_ms;
 use raftmq_chaos_tests::driver::{EVENT_LIMIT, bodies};
 use raftmq_chaos_tests::{paths, until};
 use serde_json::{Value, json};
@@ -27,6 +28,7 @@ pub async fn messages_cross_protocols(stage: &Stage<'_>) -> anyhow::Result<()> {
     driver.producer(&producer, &topic, json!({})).await?;
     let big = "big ".repeat(10_000);
     let how = json!({ "tag": "red", "keys": "k1 k2", "properties": { "size": "7" } });
+    let begin_ms = now_ms();
     let sent = driver.send(&producer, &topic, &[&big], how).await?;
     let receive = [topic.as_str(), "--group", &group, "--wait", "10s"];
     let got = message(stage, "receive", &receive).await?;
@@ -42,9 +44,16 @@ pub async fn messages_cross_protocols(stage: &Stage<'_>) -> anyhow::Result<()> {
         "other tag or keys"
     );
     ensure!(got["properties"] == json!({ "size": "7" }), "{}", got["properties"]);
+    ensure!(got["attempt"] == 1, "attempt {}", got["attempt"]);
+    // It was born, stored and received in this order, and all of that since the send began.
+    let steps_us = ["born_to_stored_us", "stored_to_received_us"].map(|step| got[step].as_u64());
+    let age_us: Option<u64> = steps_us.into_iter().sum();
+    ensure!(age_us.is_some_and(|it| it / 1_000 <= now_ms() - begin_ms), "{steps_us:?}");
 
     let send = [&*topic, "back", "--tag", "green", "--key", "k3", "--property", "size=8"];
+    let begin_ms = now_ms();
     let sent = message(stage, "send", &send).await?;
+    let sending_ms = begin_ms..=now_ms();
     let tags = json!({ "tags": "green" });
     driver.consumer(&consumer, &stage.name("others"), &topic, tags).await?;
     let events = driver.until_events(&consumer, 1).await?;
@@ -52,6 +61,8 @@ pub async fn messages_cross_protocols(stage: &Stage<'_>) -> anyhow::Result<()> {
     let got = &events[0];
     ensure!(got["message_id"] == sent["message_id"], "{got} of {sent}");
     ensure!((&got["keys"], &got["properties"]["size"]) == (&json!("k3"), &json!("8")), "{got}");
+    let is_born = got["born_ms"].as_u64().is_some_and(|it| sending_ms.contains(&it));
+    ensure!(is_born && got["attempt"] == 1, "{got} was sent in {sending_ms:?}");
     Ok(())
 }
 
