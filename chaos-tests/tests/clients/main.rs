@@ -66,7 +66,11 @@ const LACKING: [(Client, &str, &[&str]); 13] = [
     (Client::Java, "push consumer only", &[SIMPLE_LITE]),
     (Client::Go, "push consumer only", &[SIMPLE_LITE]),
     (Client::Node, "push consumer only", &[SIMPLE_LITE]),
-    (Client::ClassicJava4, "Java 5 only", &["members_share_one_queue"]),
+    (
+        Client::ClassicJava4,
+        "Java 5 only",
+        &["members_share_one_queue", "delayed_messages_can_be_recalled"],
+    ),
     (
         Client::ClassicGo,
         "Java only",
@@ -75,6 +79,8 @@ const LACKING: [(Client, &str, &[&str]); 13] = [
             "mqadmin_shows_and_changes",
             "consumers_read_the_queues_that_they_choose",
             "members_share_one_queue",
+            "delayed_messages_can_be_recalled",
+            "a_send_leaves_a_trace",
         ],
     ),
 ];
@@ -149,7 +155,6 @@ fn main() -> anyhow::Result<()> {
         deliver::groups_get_everything_and_members_share_it,
         deliver::higher_priorities_come_first,
         produce::a_message_comes_as_it_was_sent,
-        produce::delayed_messages_can_be_recalled,
         refuse::topics_take_messages_of_their_types,
         refuse::what_cannot_work_is_refused,
         order::message_groups_keep_their_order,
@@ -166,12 +171,14 @@ fn main() -> anyhow::Result<()> {
     let of_all = scenarios![all =>
         produce::each_way_to_send_stores_once,
         produce::delayed_messages_come_when_they_are_due,
+        produce::delayed_messages_can_be_recalled,
         produce::transactions_end_as_their_producer_says,
         deliver::tags_and_conditions_select,
         deliver::failed_messages_come_again_and_end_as_dead_letters,
     ];
     let of_classic = scenarios![classic =>
         produce::a_request_is_answered,
+        produce::a_send_leaves_a_trace,
         order::ordered_messages_stay_in_order,
         order::ordered_messages_that_always_fail_end_as_dead_letters,
         queues::broadcasting_reaches_every_member,

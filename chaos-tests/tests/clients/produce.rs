@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use anyhow::{Context, ensure};
 use futures::future::try_join_all;
 use raftmq_chaos_tests::cluster::now_ms;
-use raftmq_chaos_tests::driver::{Client, bodies, in_turn};
-use raftmq_chaos_tests::judged;
+use raftmq_chaos_tests::driver::{Client, EVENT_LIMIT, bodies, in_turn};
+use raftmq_chaos_tests::{judged, until};
+use raftmq_proto::names;
 use raftmq_proto::v2::MessageType;
 use serde_json::{Value, json};
 
@@ -96,8 +97,8 @@ pub async fn a_message_comes_as_it_was_sent(stage: &Stage<'_>) -> anyhow::Result
 
 /// A delay: its end in milliseconds since 1970, and how a command asks for it. Some clients have whole seconds.
 fn in_seconds(stage: &Stage<'_>, seconds: u64) -> (u64, Value) {
-    if stage.client.is_classic() {
-        // The first levels are 1 s and 5 s.
+    // The first levels are 1 s and 5 s.
+    if stage.client.is_classic() && [1, 5].contains(&seconds) {
         let level = if seconds == 1 { 1 } else { 2 };
         return (now_ms() + 1_000 * seconds, json!({ "delay_level": level }));
     }
@@ -111,20 +112,22 @@ pub async fn delayed_messages_come_when_they_are_due(stage: &Stage<'_>) -> anyho
     driver.consumer(&consumer, &stage.name("group"), &topic, json!({})).await?;
     driver.producer(&producer, &topic, json!({})).await?;
     let mut due_ms = BTreeMap::new();
-    for (body, seconds) in [("in 5 s", 5), ("in 1 s", 1)] {
+    let mut delays = vec![("in 5 s", 5), ("in 1 s", 1)];
+    if stage.client == Client::ClassicJava {
+        delays.push(("in 3 s, which is no level", 3));
+    }
+    for (body, seconds) in delays {
         let (at_ms, how) = in_seconds(stage, seconds);
         due_ms.insert(body, at_ms);
         driver.send(&producer, &topic, &[body], how).await?;
     }
-    let mut expected = vec!["in 1 s", "in 5 s"];
     if !stage.client.is_classic() {
         let at_ms = now_ms() / 1_000 * 1_000;
         let past = json!({ "deliver_at_ms": at_ms - 60_000 });
         driver.send(&producer, &topic, &["a minute ago"], past).await?;
         due_ms.insert("a minute ago", at_ms);
-        expected.push("a minute ago");
     }
-    expected.sort_unstable();
+    let expected = Vec::from_iter(due_ms.keys().copied());
     let events = driver.until_events(&consumer, expected.len()).await?;
     ensure!(bodies(&events) == expected, "{events:?}");
     for event in &events {
@@ -197,4 +200,22 @@ pub async fn a_request_is_answered(stage: &Stage<'_>) -> anyhow::Result<()> {
     let answer = answer.with_context(|| format!("{:?}", driver.events(&consumer)))?;
     ensure!(answer["reply"] == "answer to question", "{answer}");
     Ok(())
+}
+
+pub async fn a_send_leaves_a_trace(stage: &Stage<'_>) -> anyhow::Result<()> {
+    let (driver, topic, producer) = (stage.driver, stage.topic(3).await?, stage.name("producer"));
+    driver.producer(&producer, &topic, json!({ "trace": true })).await?;
+    let mut sent = Vec::new();
+    until("a trace", EVENT_LIMIT, async || {
+        // Again and again: the client drops a trace that it cannot send in time.
+        let answer = driver.send(&producer, &topic, &["traced"], json!({})).await?;
+        sent.push(answer["message_id"].as_str().context("no message id")?.to_owned());
+        // Tools find a trace by its keys.
+        let traces = stage.cluster.messages(names::TRACE_TOPIC).await?;
+        let mut keys =
+            traces.into_iter().filter_map(|it| it.system_properties).flat_map(|it| it.keys);
+        ensure!(keys.any(|key| sent.contains(&key)), "none of {} messages has one", sent.len());
+        Ok(())
+    })
+    .await
 }

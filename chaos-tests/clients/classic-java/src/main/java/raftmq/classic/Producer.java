@@ -17,6 +17,7 @@ import org.apache.rocketmq.client.producer.SendResult;
 import org.apache.rocketmq.client.producer.TransactionListener;
 import org.apache.rocketmq.client.producer.TransactionMQProducer;
 import org.apache.rocketmq.common.message.Message;
+import org.apache.rocketmq.common.message.MessageAccessor;
 import org.apache.rocketmq.common.message.MessageExt;
 import org.apache.rocketmq.remoting.RPCHook;
 
@@ -29,8 +30,13 @@ final class Producer implements Client {
     Producer(String id, JsonObject command) throws Exception {
         String group = command.get("group").getAsString();
         RPCHook signing = Main.signing(command);
-        producer = Main.is(command, "transactions")
-                ? transactions(id, group, signing) : new DefaultMQProducer(group, signing);
+        if (Main.is(command, "transactions")) {
+            producer = transactions(id, group, signing);
+        } else if (Main.is(command, "trace")) {
+            producer = new DefaultMQProducer(group, signing, true, (String) null);
+        } else {
+            producer = new DefaultMQProducer(group, signing);
+        }
         producer.setNamesrvAddr(command.get("name_server").getAsString());
         producer.setInstanceName(id);
         producer.setVipChannelEnabled(Main.is(command, "vip"));
@@ -69,6 +75,13 @@ final class Producer implements Client {
 
     @Override
     public void carryOut(JsonObject command, JsonObject answer) throws Exception {
+        if ("recall".equals(command.get("do").getAsString())) {
+            // Version 4 lacks it.
+            Object recalled = DefaultMQProducer.class.getMethod("recallMessage", String.class, String.class)
+                    .invoke(producer, command.get("topic").getAsString(), command.get("handle").getAsString());
+            answer.addProperty("message_id", (String) recalled);
+            return;
+        }
         List<Message> messages = new ArrayList<>();
         for (JsonElement body : command.getAsJsonArray("bodies")) {
             messages.add(message(command, body.getAsString()));
@@ -101,6 +114,9 @@ final class Producer implements Client {
             answer.addProperty("broker", result.getMessageQueue().getBrokerName());
             answer.addProperty("queue_id", result.getMessageQueue().getQueueId());
             answer.addProperty("offset", result.getQueueOffset());
+            if (command.has("deliver_at_ms")) {
+                answer.addProperty("recall_handle", (String) SendResult.class.getMethod("getRecallHandle").invoke(result));
+            }
         }
     }
 
@@ -154,6 +170,10 @@ final class Producer implements Client {
         }
         if (command.has("delay_level")) {
             message.setDelayTimeLevel(command.get("delay_level").getAsInt());
+        }
+        if (command.has("deliver_at_ms")) {
+            // The same as setDeliverTimeMs, which version 4 lacks.
+            MessageAccessor.putProperty(message, "TIMER_DELIVER_MS", command.get("deliver_at_ms").getAsString());
         }
         return message;
     }
