@@ -32,6 +32,7 @@ pub(crate) struct Ack {
 
 impl Call for Ack {
     const NAME: &'static str = "ack";
+    const IS_FREQUENT: bool = true;
     /// One for each handle.
     type Answer = Vec<Result<(), Refusal>>;
 
@@ -78,6 +79,7 @@ pub(crate) struct ChangeInvisible {
 
 impl Call for ChangeInvisible {
     const NAME: &'static str = "change-invisible";
+    const IS_FREQUENT: bool = true;
     /// The new receipt handle.
     type Answer = String;
 

@@ -149,6 +149,7 @@ pub(crate) struct CommitOffset {
 
 impl Call for CommitOffset {
     const NAME: &'static str = "commit-offset";
+    const IS_FREQUENT: bool = true;
     type Answer = ();
 
     fn subject(&self) -> Subject<'_> {

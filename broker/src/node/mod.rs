@@ -1,6 +1,7 @@
 //! What all parts of a node share.
 
 pub(crate) mod audit;
+pub(crate) mod call_stream;
 pub(crate) mod clients;
 pub(crate) mod memory;
 pub(crate) mod neighbours;

@@ -4,6 +4,7 @@
 //! Not here: Raft, which has connections of its own (`raft-store`).
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use raftmq_env::net;
@@ -24,6 +25,7 @@ use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 
 use super::Node;
+use super::call_stream::CallStream;
 use super::memory::UNREAD_BYTES_MAX;
 
 /// Says with each request for which group it is: an address may have changed hands.
@@ -47,7 +49,10 @@ pub(crate) fn in_time<T>(limit: Duration, message: T) -> Request<T> {
 
 /// Connections by peer address.
 #[derive(Default)]
-pub(crate) struct Peers(Mutex<HashMap<String, Channels>>);
+pub(crate) struct Peers {
+    channels: Mutex<HashMap<String, Channels>>,
+    call_streams: Mutex<HashMap<String, Arc<CallStream>>>,
+}
 
 /// Connections to one node, used in turn.
 struct Channels {
@@ -62,7 +67,16 @@ impl Node {
         Some(client.max_decoding_message_size(PEER_MESSAGE_BYTES_MAX))
     }
 
-    /// The same for other services.
+    /// The stream of small calls to that node; a new one if the last has ended.
+    pub(crate) fn call_stream(&self, address: &str) -> Option<Arc<CallStream>> {
+        let mut streams = self.peers.call_streams.lock();
+        if streams.get(address).is_none_or(|stream| stream.end().is_some()) {
+            streams.insert(address.to_owned(), Arc::new(CallStream::open(self.peer(address)?)));
+        }
+        streams.get(address).cloned()
+    }
+
+    /// The connection to that node, for other services.
     pub(crate) fn to_group(&self, address: &str) -> Option<ToGroup> {
         let own = ForGroup::new(self.raft.group_id());
         Some(InterceptedService::new(self.peers.channel(address)?, own))
@@ -110,7 +124,7 @@ impl Node {
 
 impl Peers {
     fn channel(&self, address: &str) -> Option<Channel> {
-        let mut all = self.0.lock();
+        let mut all = self.channels.lock();
         if !all.contains_key(address) {
             let endpoint = Endpoint::from_shared(format!("http://{address}"))
                 .ok()?

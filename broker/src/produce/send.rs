@@ -86,6 +86,7 @@ pub(crate) struct Stored {
 impl Call for SendMessages {
     const NAME: &'static str = "send";
     const CREATES: bool = true;
+    const IS_FREQUENT: bool = true;
     /// One for each message.
     type Answer = Vec<Stored>;
 

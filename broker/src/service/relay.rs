@@ -14,12 +14,18 @@ use raftmq_proto::raftmq::relay_server::Relay;
 use raftmq_raft_store::ProposeError;
 use serde::Deserialize;
 use serde::Serialize;
+use tokio::sync::Semaphore;
+use tokio::sync::mpsc;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
+use tonic::Code;
 use tonic::Request;
 use tonic::Response;
 use tonic::Status;
+use tonic::Streaming;
 
+use super::CALLS_MAX;
 use super::carry_out;
 use super::create::Create;
 use super::members::AllIntroduced;
@@ -49,7 +55,10 @@ use crate::consume::QueryOffset;
 use crate::consume::Receive;
 use crate::consume::SubscribeLite;
 use crate::node::Node;
+use crate::node::call_stream::STREAMED_BYTES_MAX;
+use crate::node::call_stream::STREAMED_WAITING_MAX;
 use crate::node::memory::HeldAnswer;
+use crate::node::memory::HeldRequest;
 use crate::node::memory::too_many_answers;
 use crate::node::notices::Notice;
 use crate::node::notices::Recipient;
@@ -81,10 +90,20 @@ pub(super) async fn ask<C: Call>(
     caller: &Caller,
     call: &C,
 ) -> Result<Result<C::Answer, Failure>, Status> {
-    let Some(peer) = node.peer(peer_address) else {
-        return Err(Status::unavailable(format!("{peer_address:?} is no address")));
-    };
-    ask_at(peer, caller, call).await
+    let no_address = || Status::unavailable(format!("{peer_address:?} is no address"));
+    let encoded = Bytes::from(encode(call)?);
+    if C::IS_FREQUENT && encoded.len() <= STREAMED_BYTES_MAX {
+        let stream = node.call_stream(peer_address).ok_or_else(no_address)?;
+        let answer = stream.call(relayed::<C>(caller, encoded.clone()));
+        match tokio::time::timeout_at(caller.deadline, answer).await {
+            Ok(Ok(answer)) => return outcome::<C>(&answer.part),
+            // A leader of an older version has no such stream.
+            Ok(Err(status)) if status.code() == Code::Unimplemented => (),
+            Ok(Err(status)) => return Err(status),
+            Err(_) => return Err(too_late()),
+        }
+    }
+    Box::pin(ask_at::<C>(node.peer(peer_address).ok_or_else(no_address)?, caller, encoded)).await
 }
 
 /// Asks the leader of another broker group to carry out a call.
@@ -97,33 +116,26 @@ pub(super) async fn ask_group<C: Call>(
     caller: &Caller,
     call: &C,
 ) -> Result<C::Answer, Failure> {
-    let answer = match node.leader_of(group_id).await {
-        Ok(leader) => ask_at(leader, caller, call).await,
-        Err(error) => Err(Status::unavailable(error)),
+    let answer = async {
+        let leader = node.leader_of(group_id).await.map_err(Status::unavailable)?;
+        ask_at::<C>(leader, caller, encode(call)?.into()).await
     };
-    answer.unwrap_or_else(|status| {
+    answer.await.unwrap_or_else(|status| {
         tracing::debug!(%status, "another broker group did not answer");
         Err(Failure::Elsewhere(ProposeError::Unknown))
     })
 }
 
+/// Asks with a gRPC call of its own.
 async fn ask_at<C: Call>(
     mut peer: Peer,
     caller: &Caller,
-    call: &C,
+    call: Bytes,
 ) -> Result<Result<C::Answer, Failure>, Status> {
-    let message = wire::RelayedCall {
-        name: C::NAME.to_owned(),
-        client_id: caller.client_id.clone(),
-        language: caller.language.clone(),
-        client_address: caller.address.clone(),
-        timeout_ms: caller.remaining().as_millis() as u64,
-        call: encode(call)?.into(),
-        user: caller.access.user.as_deref().unwrap_or_default().to_owned(),
-    };
+    let message = relayed::<C>(caller, call);
     let mut parts = peer.call(in_time(caller.remaining(), message)).await?.into_inner();
     let mut answer = Vec::new();
-    while let Some(wire::RelayedAnswer { part }) = parts.message().await? {
+    while let Some(wire::RelayedAnswer { part, .. }) = parts.message().await? {
         if answer.len() == PART_BYTES_MAX {
             // Until there is room, the leader holds the rest: not for longer than the client waits.
             let held = caller.answer.until_relayed_held(answer.len());
@@ -134,7 +146,28 @@ async fn ask_at<C: Call>(
         answer.extend_from_slice(&part);
         caller.answer.hold(answer.len());
     }
-    Ok(match decode(&answer)? {
+    outcome::<C>(&answer)
+}
+
+fn relayed<C: Call>(caller: &Caller, call: Bytes) -> wire::RelayedCall {
+    wire::RelayedCall {
+        name: C::NAME.to_owned(),
+        client_id: caller.client_id.clone(),
+        language: caller.language.clone(),
+        client_address: caller.address.clone(),
+        timeout_ms: caller.remaining().as_millis() as u64,
+        call,
+        user: caller.access.user.as_deref().unwrap_or_default().to_owned(),
+        number: 0,
+    }
+}
+
+fn too_late() -> Status {
+    Status::deadline_exceeded("no answer before the deadline of the call")
+}
+
+fn outcome<C: Call>(answer: &[u8]) -> Result<Result<C::Answer, Failure>, Status> {
+    Ok(match decode(answer)? {
         Outcome::Answered(answer) => Ok(answer),
         Outcome::Refused(refusal) => Err(refusal.into()),
         Outcome::Elsewhere => Err(Failure::Elsewhere(ProposeError::NotLeader)),
@@ -176,16 +209,29 @@ impl Relay for RelayService {
         request: Request<wire::RelayedCall>,
     ) -> Result<Response<Self::CallStream>, Status> {
         let request = request.into_inner();
-        // Those of all other nodes together count as one connection.
-        let held = self.node.memory.request(None);
-        if !held.add(request.call.len()) {
-            let text = "this node holds too many bytes of requests; try again in a moment";
-            return Err(Status::resource_exhausted(text));
-        }
-        let answering = self.threads.spawn(answer(self.node.clone(), request));
+        let _held = hold(&self.node, &request)?;
+        let node = self.node.clone();
+        let answering = self.threads.spawn(async move { answer(&node, request).await });
         let ended = AbortOnDropHandle::new(answering).await;
         let answer = ended.map_err(|error| Status::internal(error.to_string()))??;
         Ok(Response::new(Box::pin(answer.into_parts(self.node.clone()))))
+    }
+
+    type CallsStream = Self::CallStream;
+
+    async fn calls(
+        &self,
+        request: Request<Streaming<wire::RelayedCall>>,
+    ) -> Result<Response<Self::CallsStream>, Status> {
+        let (answers, mut answered) = mpsc::channel(STREAMED_WAITING_MAX);
+        let gone = CancellationToken::new();
+        let answering = answer_all(self.node.clone(), request.into_inner(), answers, gone.clone());
+        self.threads.spawn(gone.clone().run_until_cancelled_owned(answering));
+        let until_gone = gone.drop_guard();
+        Ok(Response::new(Box::pin(futures::stream::poll_fn(move |context| {
+            let _ = &until_gone;
+            answered.poll_recv(context).map(|answer| answer.map(Ok))
+        }))))
     }
 
     async fn notify(
@@ -220,6 +266,43 @@ impl Relay for RelayService {
     }
 }
 
+/// Counts the bytes of a call. Those of all other nodes together count as one connection.
+fn hold(node: &Node, call: &wire::RelayedCall) -> Result<HeldRequest, Status> {
+    let held = node.memory.request(None);
+    let text = "this node holds too many bytes of requests; try again in a moment";
+    if held.add(call.call.len()) { Ok(held) } else { Err(Status::resource_exhausted(text)) }
+}
+
+/// Carries out the calls of a stream side by side, each until its deadline or until the asking node is `gone`.
+async fn answer_all(
+    node: Node,
+    mut calls: Streaming<wire::RelayedCall>,
+    answers: mpsc::Sender<wire::RelayedAnswer>,
+    gone: CancellationToken,
+) {
+    let node = Arc::new(node);
+    let places = Arc::new(Semaphore::new(CALLS_MAX));
+    while let Ok(Some(call)) = calls.message().await {
+        // An error means that the semaphore was closed, which nobody does.
+        let Ok(place) = places.clone().acquire_owned().await else { return };
+        let (node, answers) = (node.clone(), answers.clone());
+        task::spawn(gone.clone().run_until_cancelled_owned(async move {
+            let (number, timeout) = (call.number, Duration::from_millis(call.timeout_ms));
+            let answering = async {
+                let _held = hold(&node, &call)?;
+                tokio::time::timeout(timeout, answer(&node, call)).await.map_err(|_| too_late())?
+            };
+            let (part, error) = match answering.await {
+                Ok(answer) => (answer.bytes, String::new()),
+                Err(status) => (Bytes::new(), status.to_string()),
+            };
+            // An error means that the asking node has gone.
+            let _ = answers.send(wire::RelayedAnswer { part, number, error }).await;
+            drop(place);
+        }));
+    }
+}
+
 /// An encoded answer.
 struct Answer {
     bytes: Bytes,
@@ -241,14 +324,17 @@ impl Answer {
                 consume::confirm(&node, &receipt_handles);
                 held.hold(0);
             }
-            std::task::Poll::Ready(part.map(|part| Ok(wire::RelayedAnswer { part })))
+            std::task::Poll::Ready(
+                part.map(|part| Ok(wire::RelayedAnswer { part, ..Default::default() })),
+            )
         })
     }
 }
 
-async fn answer(node: Node, request: wire::RelayedCall) -> Result<Answer, Status> {
-    let wire::RelayedCall { name, client_id, language, client_address, timeout_ms, call, user } =
-        request;
+async fn answer(node: &Node, request: wire::RelayedCall) -> Result<Answer, Status> {
+    let wire::RelayedCall {
+        name, client_id, language, client_address, timeout_ms, call, user, ..
+    } = request;
     let user = Some(user).filter(|user| !user.is_empty());
     // The node that was called may not know the client.
     let seen = node.clients.seen(&client_id, user.as_deref());
@@ -267,30 +353,30 @@ async fn answer(node: Node, request: wire::RelayedCall) -> Result<Answer, Status
         return Ok(Answer { bytes, receipt_handles: Vec::new(), held: caller.answer });
     }
     match name.as_str() {
-        SendMessages::NAME => carry_out_as::<SendMessages>(&node, caller, &call).await,
-        Receive::NAME => carry_out_as::<Receive>(&node, caller, &call).await,
-        Ack::NAME => carry_out_as::<Ack>(&node, caller, &call).await,
-        ChangeInvisible::NAME => carry_out_as::<ChangeInvisible>(&node, caller, &call).await,
-        GiveUp::NAME => carry_out_as::<GiveUp>(&node, caller, &call).await,
-        Pull::NAME => carry_out_as::<Pull>(&node, caller, &call).await,
-        GetOffset::NAME => carry_out_as::<GetOffset>(&node, caller, &call).await,
-        CommitOffset::NAME => carry_out_as::<CommitOffset>(&node, caller, &call).await,
-        QueryOffset::NAME => carry_out_as::<QueryOffset>(&node, caller, &call).await,
-        EndTransaction::NAME => carry_out_as::<EndTransaction>(&node, caller, &call).await,
-        Recall::NAME => carry_out_as::<Recall>(&node, caller, &call).await,
-        SubscribeLite::NAME => carry_out_as::<SubscribeLite>(&node, caller, &call).await,
-        Leave::NAME => carry_out_as::<Leave>(&node, caller, &call).await,
-        Introduce::NAME => carry_out_as::<Introduce>(&node, caller, &call).await,
-        AllIntroduced::NAME => carry_out_as::<AllIntroduced>(&node, caller, &call).await,
-        Members::NAME => carry_out_as::<Members>(&node, caller, &call).await,
-        GroupFilter::NAME => carry_out_as::<GroupFilter>(&node, caller, &call).await,
-        Connected::NAME => carry_out_as::<Connected>(&node, caller, &call).await,
-        GetConsumed::NAME => carry_out_as::<GetConsumed>(&node, caller, &call).await,
-        GetTraffic::NAME => carry_out_as::<GetTraffic>(&node, caller, &call).await,
-        GetSendTime::NAME => carry_out_as::<GetSendTime>(&node, caller, &call).await,
-        GiveBack::NAME => carry_out_as::<GiveBack>(&node, caller, &call).await,
-        LockQueues::NAME => carry_out_as::<LockQueues>(&node, caller, &call).await,
-        Create::NAME => carry_out_as::<Create>(&node, caller, &call).await,
+        SendMessages::NAME => carry_out_as::<SendMessages>(node, caller, &call).await,
+        Receive::NAME => carry_out_as::<Receive>(node, caller, &call).await,
+        Ack::NAME => carry_out_as::<Ack>(node, caller, &call).await,
+        ChangeInvisible::NAME => carry_out_as::<ChangeInvisible>(node, caller, &call).await,
+        GiveUp::NAME => carry_out_as::<GiveUp>(node, caller, &call).await,
+        Pull::NAME => carry_out_as::<Pull>(node, caller, &call).await,
+        GetOffset::NAME => carry_out_as::<GetOffset>(node, caller, &call).await,
+        CommitOffset::NAME => carry_out_as::<CommitOffset>(node, caller, &call).await,
+        QueryOffset::NAME => carry_out_as::<QueryOffset>(node, caller, &call).await,
+        EndTransaction::NAME => carry_out_as::<EndTransaction>(node, caller, &call).await,
+        Recall::NAME => carry_out_as::<Recall>(node, caller, &call).await,
+        SubscribeLite::NAME => carry_out_as::<SubscribeLite>(node, caller, &call).await,
+        Leave::NAME => carry_out_as::<Leave>(node, caller, &call).await,
+        Introduce::NAME => carry_out_as::<Introduce>(node, caller, &call).await,
+        AllIntroduced::NAME => carry_out_as::<AllIntroduced>(node, caller, &call).await,
+        Members::NAME => carry_out_as::<Members>(node, caller, &call).await,
+        GroupFilter::NAME => carry_out_as::<GroupFilter>(node, caller, &call).await,
+        Connected::NAME => carry_out_as::<Connected>(node, caller, &call).await,
+        GetConsumed::NAME => carry_out_as::<GetConsumed>(node, caller, &call).await,
+        GetTraffic::NAME => carry_out_as::<GetTraffic>(node, caller, &call).await,
+        GetSendTime::NAME => carry_out_as::<GetSendTime>(node, caller, &call).await,
+        GiveBack::NAME => carry_out_as::<GiveBack>(node, caller, &call).await,
+        LockQueues::NAME => carry_out_as::<LockQueues>(node, caller, &call).await,
+        Create::NAME => carry_out_as::<Create>(node, caller, &call).await,
         _ => Err(Status::unimplemented(format!(
             "raftmq {} at this node knows no call {name:?}: finish the upgrade",
             env!("CARGO_PKG_VERSION")
@@ -332,7 +418,6 @@ mod tests {
     use raftmq_listener::Listener;
     use raftmq_proto::raftmq::Message;
     use raftmq_proto::raftmq::relay_server::RelayServer;
-    use tonic::Code;
     use tonic::transport::Server;
 
     use super::*;
@@ -381,8 +466,18 @@ mod tests {
             _: Request<wire::RelayedCall>,
         ) -> Result<Response<Self::CallStream>, Status> {
             let part = Bytes::from(vec![NO_ANSWER; PART_BYTES_MAX]);
-            let parts = (0..4).map(move |_| Ok(wire::RelayedAnswer { part: part.clone() }));
+            let parts = (0..4)
+                .map(move |_| Ok(wire::RelayedAnswer { part: part.clone(), ..Default::default() }));
             Ok(Response::new(Box::pin(futures::stream::iter(parts))))
+        }
+
+        type CallsStream = Self::CallStream;
+
+        async fn calls(
+            &self,
+            _: Request<Streaming<wire::RelayedCall>>,
+        ) -> Result<Response<Self::CallsStream>, Status> {
+            Err(Status::unimplemented(""))
         }
 
         async fn notify(
@@ -465,7 +560,7 @@ mod tests {
             call: encode(&subscribe).unwrap().into(),
             ..Default::default()
         };
-        let answer = answer(node, relayed).await.unwrap();
+        let answer = answer(&node, relayed).await.unwrap();
         let outcome: Outcome<()> = decode(&answer.bytes).unwrap();
         let refusal = Refusal::ForeignClient("c".to_owned());
         assert!(matches!(outcome, Outcome::Refused(refused) if refused == refusal));
