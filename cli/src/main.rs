@@ -27,6 +27,9 @@ use crate::exit::Failure;
 use crate::logging::LogFormat;
 use crate::output::COMMON;
 
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 /// RaftMQ: a message broker with one replicated log, for RocketMQ clients.
 ///
 /// Try it:
