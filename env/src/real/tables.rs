@@ -66,6 +66,9 @@ impl Tables {
         options.set_level_zero_file_num_compaction_trigger(NEW_FILES);
         // Files of later levels are larger, so that few have to be open.
         options.set_target_file_size_multiplier(2);
+        // Each send looks for its message id, nearly always in vain. A Bloom filter says so without a search.
+        options.set_memtable_prefix_bloom_ratio(0.02);
+        options.set_memtable_whole_key_filtering(true);
         // There is one writer.
         options.set_allow_concurrent_memtable_write(false);
         options.set_keep_log_file_num(2);
