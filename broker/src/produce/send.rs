@@ -132,7 +132,7 @@ impl Call for SendMessages {
         let mut sent = store(node, topic_id, messages).await?;
         let mut new_ids = BTreeMap::new();
         if self.queue_id.is_some() && sent.iter().any(|sent| sent.repeated) {
-            new_ids = self.store_changed(node, &topic, &mut sent).await?;
+            new_ids = Box::pin(self.store_changed(node, &topic, &mut sent)).await?;
         }
         let repeated = sent.iter().filter(|sent| sent.repeated).count() as u64;
         node.traffic.took(sizes.len() as u64 - repeated, started.elapsed());

@@ -362,6 +362,13 @@ impl Session {
             codes::SEND_MESSAGE | codes::SEND_MESSAGE_V2 | codes::SEND_BATCH_MESSAGE => {
                 produce::send(self, caller, request).await
             }
+            // Boxed, since the task of each send would be as large as that of the largest request.
+            _ => Box::pin(self.carry_out_other(caller, request)).await,
+        }
+    }
+
+    async fn carry_out_other(&self, caller: &Caller, request: &Frame) -> Result<Frame, Refused> {
+        match request.code {
             codes::SEND_REPLY_MESSAGE | codes::SEND_REPLY_MESSAGE_V2 => {
                 produce::reply(self, caller, request).await
             }

@@ -211,7 +211,8 @@ async fn carry_out<C: Call>(node: &Node, caller: &Caller, call: &C) -> Result<C:
     let is_to_be_confirmed =
         matches!(&outcome, Err(Failure::Refused(refusal)) if refusal.depends_on_state());
     if is_to_be_confirmed
-        && (node.raft.confirm_leadership().await.is_err() || node.leading_term() != Some(term))
+        && (Box::pin(node.raft.confirm_leadership()).await.is_err()
+            || node.leading_term() != Some(term))
     {
         return Err(not_leading());
     }

@@ -4,17 +4,24 @@
 //! the fields (4) and for each the length of its name (2), the name, the length of its value (4), the value.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use bytes::Buf;
 use bytes::BufMut;
 use bytes::Bytes;
 use serde::Deserialize;
+use serde::Deserializer;
 use serde::Serialize;
+use serde::de::MapAccess;
+use serde::de::Visitor;
 use serde_json::Value;
 
 use super::Form;
 use super::Frame;
 use super::FrameError;
+
+/// Bytes that the header of a send or its answer usually stays below.
+const USUAL_BYTES: usize = 512;
 
 /// Languages by their number in binary headers.
 const LANGUAGES: [&str; 14] = [
@@ -22,12 +29,13 @@ const LANGUAGES: [&str; 14] = [
     "OMS", "RUST", "NODE_JS",
 ];
 
+/// Borrows what it writes, and owns what it reads.
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Json {
+struct Json<Text, Fields> {
     code: i32,
     #[serde(default)]
-    language: String,
+    language: Text,
     #[serde(default)]
     version: i32,
     #[serde(default)]
@@ -35,39 +43,63 @@ struct Json {
     #[serde(default)]
     flag: i32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    remark: Option<String>,
+    remark: Option<Text>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    ext_fields: Option<BTreeMap<String, Value>>,
+    ext_fields: Option<Fields>,
     #[serde(rename = "serializeTypeCurrentRPC", skip_deserializing)]
     form: &'static str,
 }
 
+/// Fields as texts, without those that are null.
+#[derive(Default)]
+struct Fields(BTreeMap<String, String>);
+
+impl<'de> Deserialize<'de> for Fields {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Self::default())
+    }
+}
+
+impl<'de> Visitor<'de> for Fields {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a map")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some((name, value)) = map.next_entry()? {
+            match value {
+                Value::Null => self.0.remove(&name),
+                Value::String(text) => self.0.insert(name, text),
+                // Some clients send numbers and booleans as such.
+                other => self.0.insert(name, other.to_string()),
+            };
+        }
+        Ok(self)
+    }
+}
+
 pub(super) fn to_json(frame: &Frame) -> Vec<u8> {
-    let fields = frame.fields.iter().map(|(name, value)| (name.clone(), value.clone().into()));
     let json = Json {
         code: frame.code,
-        language: frame.language.clone(),
+        language: &frame.language,
         version: frame.version,
         opaque: frame.opaque,
         flag: frame.flag,
-        remark: Some(frame.remark.clone()).filter(|remark| !remark.is_empty()),
-        ext_fields: Some(fields.collect()).filter(|fields: &BTreeMap<_, _>| !fields.is_empty()),
+        remark: Some(&frame.remark).filter(|remark| !remark.is_empty()),
+        ext_fields: Some(&frame.fields).filter(|fields| !fields.is_empty()),
         form: "JSON",
     };
+    let mut header = Vec::with_capacity(USUAL_BYTES);
     // Texts and numbers always are JSON.
-    serde_json::to_vec(&json).unwrap_or_default()
+    let _ = serde_json::to_writer(&mut header, &json);
+    header
 }
 
 pub(super) fn from_json(header: &[u8]) -> Result<Frame, FrameError> {
-    let json: Json =
+    let json: Json<String, Fields> =
         serde_json::from_slice(header).map_err(|error| FrameError(error.to_string()))?;
-    let text = |value| match value {
-        Value::Null => None,
-        Value::String(text) => Some(text),
-        // Some clients send numbers and booleans as such.
-        other => Some(other.to_string()),
-    };
-    let fields = json.ext_fields.unwrap_or_default().into_iter();
     Ok(Frame {
         code: json.code,
         language: json.language,
@@ -75,7 +107,7 @@ pub(super) fn from_json(header: &[u8]) -> Result<Frame, FrameError> {
         opaque: json.opaque,
         flag: json.flag,
         remark: json.remark.unwrap_or_default(),
-        fields: fields.filter_map(|(name, value)| Some((name, text(value)?))).collect(),
+        fields: json.ext_fields.unwrap_or_default().0,
         ..Frame::default()
     })
 }
