@@ -37,8 +37,8 @@ pub(crate) trait Call: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Whether the topic and the group that it names are created if they do not exist, where the configuration
     /// allows that.
     const CREATES: bool = false;
-    /// Whether clients make very many of it, and its answer is small if it is small. Such calls share one stream to the
-    /// leader.
+    /// Whether clients make very many such calls, and a small one has a small answer. Small ones then share one stream to
+    /// the leader.
     const IS_FREQUENT: bool = false;
 
     /// What the client gets.

@@ -451,6 +451,73 @@ mod tests {
         assert_eq!(node.memory.request_bytes(), 0);
     }
 
+    /// Serves `relay`, and returns its address.
+    async fn serve(relay: impl Relay) -> String {
+        let listener = Listener::bind("127.0.0.1:0", None).await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let server = Server::builder().add_service(RelayServer::new(relay));
+        tokio::spawn(server.serve_with_incoming(listener.into_incoming()));
+        address
+    }
+
+    /// A frequent call that is refused with the name of its topic or group.
+    fn ack(name: &str) -> Ack {
+        Ack { topic: name.to_owned(), group: name.to_owned(), receipt_handles: Vec::new() }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn calls_that_share_a_stream_get_their_own_answers() {
+        let (node, raft, _directory) = assemble_alone().await;
+        node.until_leading().await;
+        let leader = serve(RelayService::new(node.clone())).await;
+        let (caller, stream) = (Caller::for_test(&node), node.call_stream(&leader).unwrap());
+        let unknown = wire::RelayedCall { timeout_ms: 10_000, ..Default::default() };
+        assert!(stream.call(unknown).await.is_err(), "it fails alone");
+        let calls = (0..3 * STREAMED_WAITING_MAX).map(async |number| {
+            let name = format!("n{number}n");
+            let call = relayed::<Ack>(&caller, encode(&ack(&name)).unwrap().into());
+            let answer = stream.call(call).await.unwrap();
+            let refused = outcome::<Ack>(&answer.part).unwrap().unwrap_err();
+            assert!(format!("{refused:?}").contains(&name), "{name}: {refused:?}");
+        });
+        futures::future::join_all(calls).await;
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn calls_of_a_stream_that_breaks_fail_and_the_next_one_opens_another() {
+        let (node, _raft, _directory) = assemble_alone().await;
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let leader = listener.local_addr().unwrap().to_string();
+        let (caller, call) = (Caller::for_test(&node), ack("t"));
+        for _ in 0..2 {
+            let calls = (0..2 * STREAMED_WAITING_MAX).map(|_| ask(&node, &leader, &caller, &call));
+            let dies = async {
+                loop {
+                    drop(listener.accept().await);
+                }
+            };
+            let before = node.call_stream(&leader).unwrap();
+            let outcomes = tokio::select! {
+                outcomes = futures::future::join_all(calls) => outcomes,
+                outcomes = dies => outcomes,
+            };
+            // By its source, the service counts the leader as lost.
+            for status in outcomes.into_iter().map(Result::unwrap_err) {
+                assert!(std::error::Error::source(&status).is_some(), "{status}");
+            }
+            assert!(!Arc::ptr_eq(&before, &node.call_stream(&leader).unwrap()));
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_leader_without_streams_of_calls_is_asked_for_each() {
+        let (node, _raft, _directory) = assemble_alone().await;
+        let leader = serve(Large).await;
+        let status = ask(&node, &leader, &Caller::for_test(&node), &ack("t")).await.unwrap_err();
+        assert_eq!(status.code(), Code::InvalidArgument, "what `Large::call` answers: {status}");
+    }
+
     /// Nothing begins with this byte.
     const NO_ANSWER: u8 = 0xc1;
 
@@ -498,10 +565,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn clients_that_read_no_answers_leave_the_connections_to_the_leader_to_others() {
         let (node, _raft, _directory) = assemble_alone().await;
-        let listener = Listener::bind("127.0.0.1:0", None).await.unwrap();
-        let leader = listener.local_addr().unwrap().to_string();
-        let server = Server::builder().add_service(RelayServer::new(Large));
-        tokio::spawn(server.serve_with_incoming(listener.into_incoming()));
+        let leader = serve(Large).await;
 
         let unread = node.memory.answer("lazy", "10.0.0.1:1");
         unread.hold(32 << 20);
