@@ -241,8 +241,7 @@ bench-scale: build-release
 	python3 docs/bench_scale.py $(ROWS)
 
 # Needs Java 17 and Maven, as make compare does.
-bench-peers: setup
-	$(CARGO) build --release --locked -p raftmq -p raftmq-chaos-tests
+bench-peers: build build-release
 	python3 docs/bench_peers.py
 	RAFTMQ_BIN=$(CARGO_TARGET_DIR)/release/raftmq RUST_LOG=info $(TEST) --test migrate -- --ignored --nocapture
 

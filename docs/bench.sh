@@ -5,7 +5,7 @@
 # (same gRPC stack, stores nothing) and the disk. Only ratios mean something elsewhere. Everything runs
 # on loopback, for BENCH_SECONDS (default 8) each, three rounds; the table has the medians.
 #
-# With OLD=path/to/raftmq each round measures that program, too, and both tables are only printed.
+# With OLD=path/to/raftmq each round measures that program, too, with the same generator, and both tables are printed.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -25,7 +25,7 @@ trap 'stop_all; rm -rf "$all"' EXIT
 send() { # endpoint, further options
     local endpoint=$1
     shift
-    "$raftmq" bench send --endpoint "$endpoint" --topic bench --output json "$@"
+    "$new" bench send --endpoint "$endpoint" --topic bench --output json "$@"
 }
 
 # Processor time of all threads of a process, in nanoseconds: short wake-ups escape the tick counters.
@@ -65,13 +65,16 @@ for side in $turns; do
         send "127.0.0.1:$port" --concurrency 1 --connections 1 --seconds 3 >>"$work/send-$nodes-1.json"
         send "127.0.0.1:$port" --concurrency 32 --messages-per-request 32 --seconds "$seconds" \
             >>"$work/send-$nodes-batch.json"
-        send "127.0.0.1:$port" --classic --concurrency 256 --seconds "$seconds" \
-            >>"$work/send-$nodes-classic.json"
-        "$raftmq" bench receive --endpoint "127.0.0.1:$port" --topic bench --group bench \
+        # Early versions lack the remoting protocol.
+        if [[ $("$raftmq" bench send --help) == *--classic* ]]; then
+            send "127.0.0.1:$port" --classic --concurrency 256 --seconds "$seconds" \
+                >>"$work/send-$nodes-classic.json"
+        fi
+        "$new" bench receive --endpoint "127.0.0.1:$port" --topic bench --group bench \
             --seconds "$seconds" --output json >>"$work/receive-$nodes.json"
         "$raftmq" topic create steady >/dev/null
         "$raftmq" group create steady >/dev/null
-        "$raftmq" bench end-to-end --endpoint "127.0.0.1:$port" --topic steady --group steady --rate 1000 \
+        "$new" bench end-to-end --endpoint "127.0.0.1:$port" --topic steady --group steady --rate 1000 \
             --seconds "$seconds" --output json >>"$work/steady-$nodes.json"
         if [ ! -e "$work/idle.json" ] && [ "$nodes" = 3 ]; then
             # An idle cluster after all that: memory, and processor time over ten seconds.
@@ -92,9 +95,8 @@ done
 if [ -n "${OLD:-}" ]; then
     for side in old new; do
         printf '\n%s\n' "$side"
-        python3 docs/bench_table.py "$all/$side" | sed -n '/^| what/,/^$/p'
+        python3 docs/bench_table.py "$all/$side" | sed -n '/^|/p;/^Disk/p'
     done
-    exit
 fi
 
 # What stands below the table was measured by hand, and stays.
@@ -104,4 +106,4 @@ fi
     sed -n '/^## /,$p' docs/performance.md
 } >"$work/performance.md"
 cp "$work/performance.md" docs/performance.md
-cat docs/performance.md
+[ -n "${OLD:-}" ] || cat docs/performance.md

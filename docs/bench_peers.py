@@ -16,16 +16,16 @@ import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-PROGRAMS = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "release"
+PROGRAMS = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target"))
 SECONDS = os.environ.get("BENCH_SECONDS", "8")
 PORT = os.environ.get("BENCH_PORT", "9081")
 IN_FLIGHT = [1, 16, 64, 256]
 # What starts each, and how many times as fast as the first one it is to be at each number in flight.
 SERVERS = {
-    "RocketMQ, one broker, no fsync": ("chaos rocketmq --runs", None),
-    "RocketMQ, three brokers, fsync": ("chaos rocketmq --replicas --runs", None),
-    "RaftMQ, one node": (f"raftmq dev --nodes 1 --port {PORT} --data-dir", [1.5, 2, 3, 5]),
-    "RaftMQ, three nodes": (f"raftmq dev --nodes 3 --port {PORT} --data-dir", [1, 1, 2, 3]),
+    "RocketMQ, one broker, no fsync": ("debug/chaos rocketmq --runs", None),
+    "RocketMQ, three brokers, fsync": ("debug/chaos rocketmq --replicas --runs", None),
+    "RaftMQ, one node": (f"release/raftmq dev --nodes 1 --port {PORT} --data-dir", [1.5, 2, 3, 5]),
+    "RaftMQ, three nodes": (f"release/raftmq dev --nodes 3 --port {PORT} --data-dir", [1, 1, 2, 3]),
 }
 
 
@@ -43,7 +43,7 @@ def used(pid):
 
 
 def send(endpoint, in_flight):
-    command = [PROGRAMS / "raftmq", "bench", "send", f"--endpoint={endpoint}", f"--concurrency={in_flight}"]
+    command = [PROGRAMS / "release/raftmq", "bench", "send", f"--endpoint={endpoint}", f"--concurrency={in_flight}"]
     command += [f"--seconds={SECONDS}", "--warmup-seconds=0", "--output=json"]
     return json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
 

@@ -24,9 +24,9 @@ OPTIONS = shlex.split(os.environ.get("SCALE_OPTIONS", ""))
 # First ports of the brokers without and with background load; a node has four, ten above those of the one before.
 ALONE = int(os.environ.get("BENCH_PORT", "9081"))
 BESIDE = ALONE + 100
-# Those of one string share their brokers.
+# Those of one string share their brokers: scrapes, snapshots and trims meet the topics and groups of the consumers.
 ROWS = [
-    "nothing", "topics", "groups", "consumers", "trims", "scrapes", "snapshots", "restarts", "backlog catch-up",
+    "nothing", "topics", "groups", "consumers scrapes snapshots trims", "restarts", "backlog catch-up",
     "in-flight", "slow-reader", "dead-member", "poisoned-group", "dead-node", "large-log", "replaced-node",
 ]
 
@@ -92,7 +92,7 @@ def restart(processes, directory, options):
 def measure(rows):
     count = 3 if rows == "dead-node" else 1
     # Retention looks every 30 s, which is longer than a turn.
-    options = ["--retention-interval-ms=500"] if rows == "trims" else []
+    options = ["--retention-interval-ms=500"] if "trims" in rows else []
     with brokers(ALONE, count, options), brokers(BESIDE, count, options) as (processes, directory):
         if rows == "dead-node":
             processes[-1].kill()
@@ -140,6 +140,8 @@ def replaced_node():
         begin = time.monotonic()
         replace = [RAFTMQ, "cluster", "replace-node", "3", f"127.0.0.1:{BESIDE + 31}"]
         subprocess.run([*replace, f"--admin=127.0.0.1:{BESIDE + 2}"], check=True, timeout=900)
+        if processes[3].poll() is not None:
+            raise subprocess.SubprocessError("the load ended before the node was replaced")
         yield {"what": "a node replaced under full load", "seconds": time.monotonic() - begin}
 
 

@@ -45,7 +45,13 @@ print("| what | messages/s | of the echo server | p50 ms | p99 ms |")
 print("|---|---|---|---|---|")
 
 
+def is_measured(name):
+    return (work / f"{name}.json").exists()
+
+
 def row(title, name):
+    if not is_measured(name):
+        return
     rate = median(name, "messages_per_s")
     print(
         f"| {title} | {rate:,.0f} | {100 * rate / echo:.0f} % "
@@ -74,9 +80,11 @@ one = 100 * median("send-1", "messages_per_s") / echo
 three = 100 * median("send-3", "messages_per_s") / echo
 single = median("send-1-1", "p99_us")
 print(f"| one node, of the echo server | at least 60 % | {one:.0f} % |")
-classic = median("send-1-classic", "messages_per_s") / median("send-1", "messages_per_s")
-print(f"| one node, remoting protocol, of the gRPC rate | at least 150 % | {100 * classic:.0f} % |")
 print(f"| three nodes on the same cores | at least 40 % | {three:.0f} % |")
+for title, name in [("one node", "send-1"), ("three nodes", "send-3")]:
+    if is_measured(f"{name}-classic"):
+        classic = 100 * median(f"{name}-classic", "messages_per_s") / median(name, "messages_per_s")
+        print(f"| {title}, remoting protocol, of the gRPC rate | at least 150 % | {classic:.0f} % |")
 written = 100 * 3 * median("send-3-batch", "messages_per_s") * 1024 / 1e6 / median("disk", "sequential_mb_per_s")
 print(f"| 32 x 32 messages a request, bytes on three nodes, of what the disk writes | at least 60 % | {written:.0f} % |")
 steady = [median("steady-3", key) / 1e3 for key in ("p50_us", "p99_us")]
