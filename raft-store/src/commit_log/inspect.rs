@@ -76,7 +76,7 @@ pub fn identity(directory: &Path) -> Result<Option<Identity>, OpenError> {
 /// A file cannot be read.
 pub(crate) fn newest_header(directory: &Path) -> io::Result<Option<SegmentHeader>> {
     for (_, path) in segment::files(directory)?.into_iter().rev() {
-        if let Ok(header) = recovery::read_header(&File::open(path)?)? {
+        if let Ok(Ok(header)) = recovery::read_header(&File::open(path)?) {
             return Ok(Some(header));
         }
     }
@@ -147,14 +147,14 @@ fn unreadable(error: OpenError) -> io::Error {
     }
 }
 
-/// Finds a segment of another node or group than that of the header `own`. A damaged header says nothing.
+/// Finds a segment of another node or group than that of the header `own`. A damaged or unreadable header says nothing.
 fn check_header(path: &Path, own: Option<SegmentHeader>) -> io::Result<Option<Damage>> {
     let path = path.to_owned();
-    match (recovery::read_header(&File::open(&path)?)?, own) {
-        (Err(HeaderError::OtherVersion { version }), _) => {
+    match (recovery::read_header(&File::open(&path)?), own) {
+        (Ok(Err(HeaderError::OtherVersion { version })), _) => {
             Err(unreadable(OpenError::OtherVersion { path, version }))
         }
-        (Ok(header), Some(own)) if !header.has_owner_of(&own) => {
+        (Ok(Ok(header)), Some(own)) if !header.has_owner_of(&own) => {
             let what = FrameError::Foreign.to_string();
             Ok(Some(Damage { path, offset: 0, rest_bytes: 0, what }))
         }
