@@ -261,6 +261,28 @@ async fn a_node_that_is_alone_makes_damaged_tables_again() {
     holds_every_message(&cluster, 0, "g-0").await;
 }
 
+/// Its tables are all that says what the right log holds.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_is_alone_keeps_its_tables_beside_the_log_of_another_group() {
+    let (mut cluster, mut other) = (start_trimming(1).await, Cluster::start(1).await);
+    send_80(&cluster, 0).await;
+    wait_for("old segments are deleted", async || {
+        status(&cluster, 0, |status| status.message_first_index > 10).await
+    })
+    .await;
+    cluster.stop_node(0).await;
+    other.stop_node(0).await;
+    let (log, kept) = (cluster.data(0).join("log"), cluster.data(0).join("kept"));
+    std::fs::rename(&log, &kept).unwrap();
+    std::fs::rename(other.data(0).join("log"), &log).unwrap();
+    assert!(cluster.try_to_start(0).await.is_err());
+    remove(&log);
+    std::fs::rename(&kept, &log).unwrap();
+    cluster.start_node(0).await;
+    cluster.ready().await;
+    holds_every_message(&cluster, 0, "g-0").await;
+}
+
 /// The disk of the log is not mounted, for example. Then an empty group must not take the place of this one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_alone_does_not_start_without_its_log() {

@@ -201,6 +201,12 @@ pub enum StartError {
         /// Last applied index.
         applied: u64,
     },
+    /// Log and tables are of different groups.
+    #[error(
+        "the log and the tables are of different groups ({0}). Nothing was deleted, since this group has no other node: \
+         put the `log`, `state` and `snapshots` of one group into the data directory"
+    )]
+    Mixed(String),
     /// The tables cannot be read and cannot be made again.
     #[error(
         "neither the tables in {} nor a snapshot can be read ({why}), and the log does not reach back to its first \

@@ -107,8 +107,11 @@ async fn open_now(config: &GroupConfig) -> Result<Opened, StartError> {
     let all_tables = [group_file::live_tables(&tables), snapshots.tables()?].concat();
     if let Some(group_id) = new_group {
         all_tables.iter().try_for_each(|tables| group_file::claim(tables, group_id))?;
+    } else if !log.can_rejoin() {
+        // The log may be the foreign part, and nobody else has these tables.
+        let check = |tables: &PathBuf| group_file::check(tables, log.identity().group_id);
+        all_tables.iter().try_for_each(check).map_err(|why| StartError::Mixed(why.to_string()))?;
     } else if log.identity().group_id == 0
-        && log.can_rejoin()
         && all_tables.iter().any(|tables| group_file::read(tables) != 0)
     {
         // The log is gone, so only another node can tell whether the tables are those of this group.
