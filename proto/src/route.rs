@@ -60,7 +60,7 @@ pub enum Shape {
     /// A broker is one address; a failed send is retried at another broker (Go, C#, …).
     OneAddress,
     /// The same, but a broker may have several addresses, of which the client takes any that answers (Java). It has all where
-    /// message groups are sent, and otherwise one, so that most sends go to the leader directly.
+    /// message groups are sent and while a node is silent; otherwise one, so that most sends go to the leader directly.
     AnyAddress,
     /// The client retries at the next queue of the list, whosever it is (Python): every node has as
     /// many queues, and neighbours in the list belong to different nodes.
@@ -86,6 +86,15 @@ impl Shape {
             _ => Self::OneAddress,
         }
     }
+
+    /// Whether each broker gets the addresses of all nodes. `is_needed`: a retry at another broker may not be enough.
+    fn has_all_addresses(self, is_needed: bool) -> bool {
+        match self {
+            Self::AllAddresses => true,
+            Self::AnyAddress => is_needed,
+            Self::OneAddress | Self::Interleaved | Self::OneQueue => false,
+        }
+    }
 }
 
 /// The queues of `topic` as a producer or simple consumer sees them, the leader's first.
@@ -100,6 +109,8 @@ pub fn message_queues(
 ) -> impl Iterator<Item = MessageQueue> {
     let mut members = leader_first(route);
     let heard = members.iter().filter(|member| !member.is_silent).count();
+    // Before the client asks for the next route, a silent node may be back and another one stopped.
+    let has_all = shape.has_all_addresses(has_message_groups(topic) || heard < members.len());
     // Clients for Java and Go start only when each node in a route answers, and all send the messages of a message group to
     // one queue. They keep a route for 30 s, and need another node in it when one stops.
     if heard > 1 {
@@ -128,7 +139,9 @@ pub fn message_queues(
             false if at < of_first => (0, at),
             false => (at - of_first + 1, 0),
         };
-        message_queue(route, members[node as usize], topic, resource, id as i32, shape)
+        let member = members[node as usize];
+        let endpoints = member_endpoints(route, member, shape, has_all);
+        message_queue(member, endpoints, topic, resource, id as i32)
     })
 }
 
@@ -145,10 +158,13 @@ pub fn assignments(
 ) -> Vec<Assignment> {
     let mut members: Vec<&RouteMember> = route.members.iter().collect();
     members.sort_by_key(|member| member.node_id);
+    let has_all = shape.has_all_addresses(has_message_groups(topic));
     members
         .into_iter()
-        .map(|member| Assignment {
-            message_queue: Some(message_queue(route, member, topic, resource, ANY_QUEUE, shape)),
+        .map(|member| {
+            let endpoints = member_endpoints(route, member, shape, has_all);
+            let queue = message_queue(member, endpoints, topic, resource, ANY_QUEUE);
+            Assignment { message_queue: Some(queue) }
         })
         .collect()
 }
@@ -193,15 +209,10 @@ fn leader_first(route: &GroupRoute) -> Vec<&RouteMember> {
 fn member_endpoints(
     route: &GroupRoute,
     member: &RouteMember,
-    topic: &RouteTopic,
     shape: Shape,
+    has_all: bool,
 ) -> Option<Endpoints> {
     let mut own = endpoints(&member.client_address)?;
-    let has_all = match shape {
-        Shape::AllAddresses => true,
-        Shape::AnyAddress => has_message_groups(topic),
-        Shape::OneAddress | Shape::Interleaved | Shape::OneQueue => false,
-    };
     if !has_all {
         return Some(own);
     }
@@ -223,12 +234,11 @@ fn member_endpoints(
 }
 
 fn message_queue(
-    route: &GroupRoute,
     member: &RouteMember,
+    endpoints: Option<Endpoints>,
     topic: &RouteTopic,
     resource: &Resource,
     id: i32,
-    shape: Shape,
 ) -> MessageQueue {
     MessageQueue {
         topic: Some(resource.clone()),
@@ -238,7 +248,7 @@ fn message_queue(
             name: member.broker_name.clone(),
             // 0 marks a broker that takes writes; clients ignore all others.
             id: 0,
-            endpoints: member_endpoints(route, member, topic, shape),
+            endpoints,
         }),
         accept_message_types: topic.message_types.clone(),
     }
@@ -363,6 +373,24 @@ mod tests {
         // A new leader has not heard of the others yet.
         route.members[0].is_silent = true;
         assert_eq!(names(&route), ["broker-a-1", "broker-a-2", "broker-a-3"]);
+    }
+
+    /// Nodes that are restarted one after the other: the two that are listed may both be away.
+    #[test]
+    fn java_keeps_the_address_of_a_silent_node() {
+        let mut route = route(3);
+        let address_counts = |route: &GroupRoute| {
+            let queues = queues(route, &topic(), Shape::AnyAddress).into_iter();
+            let counts = queues.map(|it| it.broker.unwrap().endpoints.unwrap().addresses.len());
+            std::collections::BTreeSet::from_iter(counts)
+        };
+        let assigned =
+            |route| assignments(route, &topic(), &Resource::default(), Shape::AnyAddress);
+        let before = route.clone();
+        assert_eq!(address_counts(&route), [1].into());
+        route.members[0].is_silent = true;
+        assert_eq!(address_counts(&route), [3].into());
+        assert_eq!(assigned(&route), assigned(&before));
     }
 
     #[test]
