@@ -37,9 +37,6 @@ pub(crate) trait Call: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Whether the topic and the group that it names are created if they do not exist, where the configuration
     /// allows that.
     const CREATES: bool = false;
-    /// Whether clients make very many such calls, and a small one has a small answer. Small ones then share one stream to
-    /// the leader.
-    const IS_FREQUENT: bool = false;
 
     /// What the client gets.
     type Answer: Serialize + DeserializeOwned + Send;
@@ -58,6 +55,12 @@ pub(crate) trait Call: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// The first thing that is wrong.
     fn check(&self, _node: &Node) -> Result<(), Refusal> {
         Ok(())
+    }
+
+    /// Whether clients make very many such calls, and this one has a small answer if it is small. It then shares one stream
+    /// to the leader with the others.
+    fn shares_stream(&self) -> bool {
+        false
     }
 
     /// The answer without messages of a call that waits for some. Such calls are counted apart.

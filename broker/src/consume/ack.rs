@@ -32,9 +32,13 @@ pub(crate) struct Ack {
 
 impl Call for Ack {
     const NAME: &'static str = "ack";
-    const IS_FREQUENT: bool = true;
     /// One for each handle.
     type Answer = Vec<Result<(), Refusal>>;
+
+    fn shares_stream(&self) -> bool {
+        // Each may be refused with a sentence, however short it is.
+        self.receipt_handles.len() <= 32
+    }
 
     fn subject(&self) -> Subject<'_> {
         Subject::of(&self.topic, &self.group)
@@ -79,9 +83,12 @@ pub(crate) struct ChangeInvisible {
 
 impl Call for ChangeInvisible {
     const NAME: &'static str = "change-invisible";
-    const IS_FREQUENT: bool = true;
     /// The new receipt handle.
     type Answer = String;
+
+    fn shares_stream(&self) -> bool {
+        true
+    }
 
     fn subject(&self) -> Subject<'_> {
         Subject::of(&self.topic, &self.group)

@@ -142,15 +142,18 @@ pub(crate) struct CommitOffset {
     pub(crate) group: String,
     pub(crate) queue_id: i64,
     pub(crate) offset: i64,
-    /// The caller is a classic client that has consumed in some group, and so is no tool.
+    /// The caller is a classic client that is a member of the group or was one, and so is no tool.
     #[serde(default)]
-    pub(crate) has_consumed: bool,
+    pub(crate) has_joined: bool,
 }
 
 impl Call for CommitOffset {
     const NAME: &'static str = "commit-offset";
-    const IS_FREQUENT: bool = true;
     type Answer = ();
+
+    fn shares_stream(&self) -> bool {
+        true
+    }
 
     fn subject(&self) -> Subject<'_> {
         Subject::of(&self.topic, &self.group)
@@ -189,7 +192,7 @@ impl CommitOffset {
         let progress = consumption.and_then(|it| it.progress(self.queue_id as u32));
         let goes_back = progress.is_some_and(|it| (self.offset as u64) < it.commit_offset());
         // Tools are no members either, and may set a group back.
-        self.has_consumed && goes_back && node.clients.is_divided(&self.group)
+        self.has_joined && goes_back && node.clients.is_divided(&self.group)
     }
 }
 

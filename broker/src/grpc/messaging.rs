@@ -575,7 +575,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
                 group: name(&caller, request.group.as_ref()),
                 queue_id: queue.id.into(),
                 offset: request.offset,
-                has_consumed: false,
+                has_joined: false,
             };
             self.service.call(&caller, &commit).await?;
             Ok(v2::UpdateOffsetResponse { status: Some(codes::ok()) })

@@ -59,7 +59,7 @@ impl CallStream {
     /// The stream has ended, or the other node did not take the call.
     ///
     /// # Cancel safety
-    /// A dropped future does not take the call back: the other node gives it up at its deadline.
+    /// A dropped future takes the call back until it is sent. After that, the other node gives it up at its deadline.
     pub(crate) async fn call(
         &self,
         call: wire::RelayedCall,
@@ -80,15 +80,27 @@ impl CallStream {
     }
 }
 
+/// Whether somebody still waits for this call. If not, it is forgotten: its client may have gone on through another node.
+fn is_awaited(callers: &Callers, number: u64) -> bool {
+    let Ok(callers) = &mut *callers.lock() else { return false };
+    let is_awaited = callers.get(&number).is_some_and(|reply| !reply.is_closed());
+    if !is_awaited {
+        callers.remove(&number);
+    }
+    is_awaited
+}
+
 /// Sends calls and hands each answer to its caller, until the stream ends.
 async fn run(
     mut peer: Peer,
     mut waiting: mpsc::Receiver<wire::RelayedCall>,
-    callers: &Callers,
+    callers: &Arc<Callers>,
 ) -> Result<Infallible, Status> {
     // Requests end with the answers. Otherwise the connection would go on taking calls that nobody answers.
     let (_open, closed) = oneshot::channel::<()>();
     let calls = futures::stream::poll_fn(move |context| waiting.poll_recv(context));
+    let shared = callers.clone();
+    let calls = calls.filter(move |call| std::future::ready(is_awaited(&shared, call.number)));
     let calls = net::stream_of_this_node(calls.take_until(closed));
     let mut answers = peer.calls(calls).await?.into_inner();
     while let Some(answer) = answers.message().await? {

@@ -86,9 +86,12 @@ pub(crate) struct Stored {
 impl Call for SendMessages {
     const NAME: &'static str = "send";
     const CREATES: bool = true;
-    const IS_FREQUENT: bool = true;
     /// One for each message.
     type Answer = Vec<Stored>;
+
+    fn shares_stream(&self) -> bool {
+        true
+    }
 
     fn subject(&self) -> Subject<'_> {
         Subject::topic(&self.topic)

@@ -331,7 +331,7 @@ pub(super) async fn commit(
         group: request.text("consumerGroup").to_owned(),
         queue_id: session.queue(request)?.number().into(),
         offset: request.number("commitOffset").unwrap_or(-1),
-        has_consumed: session.has_consumed(),
+        has_joined: session.has_joined(request.text("consumerGroup")),
     };
     session.service.call(caller, &commit).await?;
     Ok(request.response(codes::SUCCESS))

@@ -147,12 +147,9 @@ pub(super) async fn heartbeat(
         }
     }
     let producer_groups = heartbeat.producer_data_set.into_iter().map(|it| it.group_name).collect();
-    let consumes = !groups.is_empty();
+    groups.keys().for_each(|group| session.note_joined(group));
     let profile = profile(session, request, groups, producer_groups);
     introduce(session, caller, &heartbeat.client_id, language(request), profile)?;
-    if consumes {
-        session.note_consumer();
-    }
     Ok(request.response(codes::SUCCESS))
 }
 

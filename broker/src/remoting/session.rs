@@ -1,5 +1,6 @@
 //! A connection of a classic client: many requests at once, each answered when it is ready, and notices in between.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use tokio::sync::Semaphore;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::admin;
 use super::codes;
@@ -54,6 +56,8 @@ const SENDS_MAX: usize = 512;
 const ANSWERS_MAX: usize = 1024;
 /// Notices that wait. More are not sent: clients look by themselves now and then.
 const NOTICES_MAX: usize = 256;
+/// Consumer groups that a connection remembers. In further ones, a late commit of its client counts as that of a tool.
+const JOINED_MAX: usize = 256;
 /// A client sends a heartbeat every 30 s, and closes a connection that is silent for as long.
 const IDLE_MAX: Duration = Duration::from_secs(120);
 /// A client sends a request that this node knows as soon as it has connected.
@@ -92,6 +96,8 @@ pub(super) struct Session {
     pub(super) local_address: SocketAddr,
     /// Set by its first heartbeat.
     client: Mutex<Option<Known>>,
+    /// Hashes of the consumer groups that heartbeats on this connection have named.
+    joined: Mutex<BTreeSet<u64>>,
     notices: mpsc::Sender<Waiting>,
     /// Cancelled when the client has gone.
     gone: CancellationToken,
@@ -106,8 +112,6 @@ struct Known {
     stream: Option<u64>,
     /// Who said so.
     access: Access,
-    /// Whether it has ever named a consumer group in a heartbeat on this connection.
-    has_consumed: bool,
 }
 
 /// A response, and the memory that it takes until it is sent.
@@ -130,7 +134,8 @@ pub(super) async fn serve(
     let (notices, told) = mpsc::channel(NOTICES_MAX);
     let (answers, answered) = mpsc::channel(ANSWERS_MAX);
     let (address, client, gone) = (connected.address, Mutex::default(), CancellationToken::new());
-    let session = Session { service, name, address, local_address, client, notices, gone };
+    let joined = Mutex::default();
+    let session = Session { service, name, address, local_address, client, joined, notices, gone };
     let session = Arc::new(session);
     let reading = async {
         match session.clone().read(reader, &connected, answers, stop).await {
@@ -465,15 +470,16 @@ impl Session {
         self.client.lock().is_some()
     }
 
-    /// Whether the client is a member of a consumer group, or was one.
-    pub(super) fn has_consumed(&self) -> bool {
-        self.client.lock().as_ref().is_some_and(|known| known.has_consumed)
+    /// Whether the client is a member of this consumer group, or was one.
+    pub(super) fn has_joined(&self, group: &str) -> bool {
+        self.joined.lock().contains(&xxh3_64(group.as_bytes()))
     }
 
-    /// The client has said that it is a member of a consumer group.
-    pub(super) fn note_consumer(&self) {
-        if let Some(known) = self.client.lock().as_mut() {
-            known.has_consumed = true;
+    /// The client says that it is a member of this consumer group.
+    pub(super) fn note_joined(&self, group: &str) {
+        let mut joined = self.joined.lock();
+        if joined.len() < JOINED_MAX {
+            joined.insert(xxh3_64(group.as_bytes()));
         }
     }
 
@@ -491,7 +497,7 @@ impl Session {
         }
         let stream = self.service.node.clients.stream_opened(id, self.notices.clone());
         let (id, language, access) = (id.clone(), language.clone(), access.clone());
-        let before = client.replace(Known { id, language, stream, access, has_consumed: false });
+        let before = client.replace(Known { id, language, stream, access });
         drop(client);
         self.left(before);
     }
@@ -571,6 +577,7 @@ mod tests {
             address,
             local_address: address,
             client: Mutex::default(),
+            joined: Mutex::default(),
             notices: mpsc::channel(1).0,
             gone: CancellationToken::new(),
         }

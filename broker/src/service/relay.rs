@@ -92,7 +92,7 @@ pub(super) async fn ask<C: Call>(
 ) -> Result<Result<C::Answer, Failure>, Status> {
     let no_address = || Status::unavailable(format!("{peer_address:?} is no address"));
     let encoded = Bytes::from(encode(call)?);
-    if C::IS_FREQUENT && encoded.len() <= STREAMED_BYTES_MAX {
+    if call.shares_stream() && encoded.len() <= STREAMED_BYTES_MAX {
         let stream = node.call_stream(peer_address).ok_or_else(no_address)?;
         let answer = stream.call(relayed::<C>(caller, encoded.clone()));
         match tokio::time::timeout_at(caller.deadline, answer).await {
@@ -460,7 +460,7 @@ mod tests {
         address
     }
 
-    /// A frequent call that is refused with the name of its topic or group.
+    /// A call that shares the stream, and is refused with the name of its topic or group.
     fn ack(name: &str) -> Ack {
         Ack { topic: name.to_owned(), group: name.to_owned(), receipt_handles: Vec::new() }
     }

@@ -655,9 +655,9 @@ async fn a_member_that_has_left_does_not_set_the_others_back() {
     assert_eq!(left.commit(1).await, "2", "a late commit set the group back");
     assert_eq!(left.commit(3).await, "3", "its last commit is lost");
     assert_eq!(stays.commit(2).await, "2", "a member cannot seek");
-    // Tools in Java send heartbeats, too.
-    let heartbeat = json!({ "clientID": "tool", "producerDataSet": [{ "groupName": "inner" }] });
-    tool.ask(codes::HEART_BEAT, &[], heartbeat.to_string()).await;
+    // A tool may share its connection with a consumer of another group.
+    let heartbeat = json!({ "clientID": "tool", "consumerDataSet": [{ "groupName": "other" }] });
+    assert_eq!(tool.ask(codes::HEART_BEAT, &[], heartbeat.to_string()).await.code, codes::SUCCESS);
     assert_eq!(tool.commit(1).await, "1");
     stays.ask(codes::UNREGISTER_CLIENT, &leave("stays"), "").await;
     assert_eq!(stays.commit(0).await, "0", "the last member cannot reset its group");
