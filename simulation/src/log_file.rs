@@ -55,9 +55,13 @@ pub fn last_index(disk: &Disk) -> Option<u64> {
 
 /// Flips a bit of an entry in the newest segment that has some, and tells whether there was one.
 pub fn damage_newest(disk: &Disk) -> bool {
+    let Some(name) = segments(disk).pop() else { return false };
+    // A process that was killed may leave a newer segment whose name is not flushed. Then this one is closed, and is repaired.
+    let is_newer = |file: &PathBuf| file.starts_with(DIRECTORY) && *file > path(&name);
+    let is_closed =
+        disk.files().iter().any(|it| is_newer(it) && it.extension() == Some("log".as_ref()));
     // Not the last ones: something acknowledged must follow.
-    let segments = segments(disk);
-    segments.last().is_some_and(|name| damage(disk, name, |frames| frames.checked_sub(4)))
+    !is_closed && damage(disk, &name, |frames| frames.checked_sub(4))
 }
 
 /// Flips a bit of some entry in a closed segment, and tells whether there was one.
