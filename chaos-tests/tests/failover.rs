@@ -36,8 +36,6 @@ fn failed_sends_max(client: Client) -> usize {
         // It does not try a send again.
         Client::Rust => usize::MAX,
         Client::Node => 30,
-        // Its connections lead to followers, where its sends wait for the next leader.
-        Client::ClassicJava => 0,
         _ => 10,
     }
 }
