@@ -96,6 +96,8 @@ def measure(rows):
     with brokers(ALONE, count, options), brokers(BESIDE, count, options) as (processes, directory):
         if rows == "dead-node":
             processes[-1].kill()
+        # A broker with 100,000 topics or groups creates no more by itself.
+        subprocess.run([RAFTMQ, "topic", "create", "scale", f"--admin=127.0.0.1:{BESIDE + 2}"], check=True, stdout=sys.stderr)
         measured = bench(
             "scale", *rows.split(), *OPTIONS, f"--alone=127.0.0.1:{ALONE}", f"--pid={processes[0].pid}",
             f"--admin=127.0.0.1:{BESIDE + 2}", f"--http=127.0.0.1:{BESIDE + 3}",

@@ -524,7 +524,8 @@ impl Scale {
             message_group: fifo.then(|| "poisoned".to_owned()),
             ..OutgoingMessage::new(body.clone())
         };
-        let batch = ((1 << 20) / body_bytes as usize).clamp(1, MESSAGES_MAX);
+        // All requests under way stay below what a node holds of one connection, where each message counts 1 KiB more.
+        let batch = ((1 << 19) / body_bytes as usize).clamp(1, MESSAGES_MAX / 4);
         many(count.div_ceil(batch), async |number| {
             let rest = count - number * batch;
             let messages = Vec::from_iter((0..batch.min(rest)).map(|_| message()));
