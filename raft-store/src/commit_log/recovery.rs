@@ -392,6 +392,5 @@ pub(super) fn is_foreign(file: &File, config: &LogConfig, group_id: u64) -> io::
 
 /// Whether this node wrote the segment for its present group. An id of 0 means: not known yet.
 fn is_of(header: &SegmentHeader, config: &LogConfig, group_id: u64) -> bool {
-    (header.node_id, header.group_hash) == (config.node_id, config.group_hash)
-        && (header.group_id == group_id || header.group_id == 0 || group_id == 0)
+    header.has_owner_of(&config.header(header.first_index, group_id))
 }
