@@ -45,7 +45,10 @@ impl Links {
     ) -> Result<Self, CallError> {
         let identity = Identity::generate();
         let endpoint = |address: &String| Link::new(address, identity.clone(), timeout);
-        let endpoints = endpoints.iter().map(endpoint).collect::<Result<_, _>>()?;
+        let endpoints = endpoints.iter().map(endpoint).collect::<Result<Vec<_>, _>>()?;
+        // An endpoint that is a broker of the route needs no second connection.
+        let known = endpoints.iter().map(|link| (link.address().to_owned(), link.clone()));
+        let by_address = RwLock::new(known.collect());
         let route = RouteWatch::start(endpoints, topic.to_owned()).await?;
         let settings = Settings {
             client_type: Some(client_type.into()),
@@ -54,7 +57,7 @@ impl Links {
             pub_sub: Some(pub_sub),
             ..Settings::default()
         };
-        let links = Self { route, settings, identity, timeout, by_address: RwLock::default() };
+        let links = Self { route, settings, identity, timeout, by_address };
         let (brokers, settings) = (links.to_all(&links.route.current())?, &links.settings);
         first_answer(brokers, |link| async move { link.greet(settings).await }).await?;
         Ok(links)
