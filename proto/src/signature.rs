@@ -21,6 +21,7 @@ use tonic::metadata::MetadataMap;
 
 use crate::names;
 use crate::raftmq::Secret;
+use crate::remoting::Fields;
 use crate::remoting::Frame;
 
 const AUTHORIZATION: &str = "authorization";
@@ -77,10 +78,10 @@ impl<'a> Signed<'a> {
 
 /// The fields of a request without its signature, to pass them on to a client: whoever has that can make other requests
 /// with the same fields, since their kind is not signed.
-pub fn unsigned(fields: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+pub fn unsigned(fields: &Fields) -> BTreeMap<String, String> {
     let is_signature = |name: &str| [ACCESS_KEY, SIGNATURE, SECURITY_TOKEN].contains(&name);
-    let others = fields.iter().filter(|(name, _)| !is_signature(name));
-    others.map(|(name, value)| (name.clone(), value.clone())).collect()
+    let others = fields.sorted().into_iter().filter(|(name, _)| !is_signature(name));
+    others.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
 /// What a classic client signs.
@@ -88,7 +89,7 @@ fn content(frame: &Frame) -> Vec<&[u8]> {
     let is_signed = |name: &str| {
         !UNSIGNED.contains(&name) && (name != UNSIGNED_ONCE || frame.version >= SIGNS_ALL_VERSION)
     };
-    let signed = frame.fields.iter().filter(|(name, _)| is_signed(name));
+    let signed = frame.fields.sorted().into_iter().filter(|(name, _)| is_signed(name));
     signed.map(|(_, value)| value.as_bytes()).chain([&frame.body[..]]).collect()
 }
 
@@ -222,7 +223,7 @@ mod tests {
         assert!(Signed::of_headers(metadata.as_ref()).unwrap().is_by("secret:key"));
         let frame = credentials.sign_frame(Frame::request(10).with("topic", "t").with_body("x"));
         assert!(Signed::of_frame(&frame).unwrap().is_by("secret:key"));
-        assert_eq!(unsigned(&frame.fields), Frame::request(10).with("topic", "t").fields);
+        assert_eq!(unsigned(&frame.fields), [("topic".into(), "t".into())].into());
         let secret = Secret { key: credentials.secret_key.clone() };
         assert!(!format!("{credentials:?} {secret:?}").contains("key"));
     }

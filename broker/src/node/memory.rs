@@ -132,10 +132,8 @@ impl HeldAnswer {
 
     /// Waits until there is room for the whole answer, and counts it from then on. `None`: it is small.
     pub(crate) async fn counting(self: Arc<Self>, bytes: usize) -> Option<Arc<Self>> {
-        if self.bytes.load(Ordering::Relaxed) > 0 {
-            // What another node said, of which the answer was made.
-            self.hold(0);
-        }
+        // What another node said, of which the answer was made.
+        self.hold(0);
         if bytes <= SMALL_ANSWER_BYTES {
             return None;
         }
@@ -155,7 +153,14 @@ impl HeldAnswer {
 
     /// Counts this many bytes for the answer until it is dropped.
     pub(crate) fn hold(&self, bytes: usize) {
-        self.count(&mut self.memory.answers.lock(), bytes);
+        if bytes != self.bytes.load(Ordering::Relaxed) {
+            self.count(&mut self.memory.answers.lock(), bytes);
+        }
+    }
+
+    /// The same, but a small answer is not counted.
+    pub(crate) fn hold_unless_small(&self, bytes: usize) {
+        self.hold(if bytes <= SMALL_ANSWER_BYTES { 0 } else { bytes });
     }
 
     fn count(&self, answers: &mut Answers, bytes: usize) {
@@ -176,10 +181,7 @@ impl HeldAnswer {
 
 impl Drop for HeldAnswer {
     fn drop(&mut self) {
-        // Most answers are small, and were not counted.
-        if *self.bytes.get_mut() > 0 {
-            self.hold(0);
-        }
+        self.hold(0);
     }
 }
 

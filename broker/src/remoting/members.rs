@@ -341,7 +341,8 @@ pub(super) fn notice(session: &Session, notice: Notice) -> Option<Frame> {
         }
         Notice::Question { number, question: Question { code, fields, body } } => {
             let mut request = Frame::request(code).with_body(body);
-            (request.opaque, request.fields) = (number, fields);
+            request.opaque = number;
+            fields.iter().for_each(|(name, value)| request.fields.set(name, value));
             Some(request)
         }
         Notice::LiteTopicTaken(_) => None,

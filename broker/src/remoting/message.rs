@@ -4,6 +4,7 @@
 //! too; the rest stays with the properties.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
@@ -45,10 +46,11 @@ pub(super) struct Sent<'a> {
     pub(super) retries: u32,
     /// A dead letter is delivered at once, also when it had a delay.
     pub(super) is_dead_letter: bool,
-    pub(super) client: SocketAddr,
-    pub(super) node: SocketAddr,
+    /// Both as `host:port`.
+    pub(super) client: &'a str,
+    pub(super) node: &'a str,
     /// Where the client gave it no id.
-    pub(super) id: String,
+    pub(super) id: &'a dyn Display,
 }
 
 /// What is stored of a message.
@@ -73,7 +75,7 @@ pub(super) fn from_client(sent: Sent<'_>) -> Record {
     take("WAIT");
     let mut message = wire::Message {
         topic,
-        message_id: take("UNIQ_KEY").unwrap_or(sent.id),
+        message_id: take("UNIQ_KEY").unwrap_or_else(|| sent.id.to_string()),
         message_type: 0,
         body: sent.body,
         body_encoding: encoding(sent.system_flag).into(),
@@ -86,8 +88,8 @@ pub(super) fn from_client(sent: Sent<'_>) -> Record {
         deliver_after_ms,
         check_after_ms: check_after_s.map_or(0, |seconds: u64| seconds.saturating_mul(1000)),
         born_ms: sent.born_ms,
-        born_host: sent.client.to_string(),
-        store_host: sent.node.to_string(),
+        born_host: sent.client.to_owned(),
+        store_host: sent.node.to_owned(),
         trace_context: None,
         retries: sent.retries,
         flag: sent.flag,
@@ -240,7 +242,7 @@ mod tests {
     use super::*;
 
     fn sent<'a>(properties: &'a str, system_flag: i32) -> Sent<'a> {
-        let host = record::host("10.0.0.1:5");
+        let host = "10.0.0.1:5";
         Sent {
             topic: "t",
             body: Bytes::from_static(b"body"),
@@ -252,7 +254,7 @@ mod tests {
             is_dead_letter: false,
             client: host,
             node: host,
-            id: "made".to_owned(),
+            id: &"made",
         }
     }
 

@@ -181,6 +181,7 @@ fn from_client(
     is_dead_letter: bool,
 ) -> Record {
     let (opaque, born_ms) = (header.request.opaque, header.number("bornTimestamp", "g"));
+    let [client, node] = &session.address_texts;
     message::from_client(message::Sent {
         topic: header.text("topic", "b"),
         body: sent.body,
@@ -191,9 +192,9 @@ fn from_client(
         born_ms: u64::try_from(born_ms).ok().filter(|it| (1..=TIME_MS_MAX).contains(it)),
         retries: u32::try_from(header.number("reconsumeTimes", "j")).unwrap_or(0),
         is_dead_letter,
-        client: session.address,
-        node: session.local_address,
-        id: format!("{}-{born_ms}-{opaque}-{at}", session.address),
+        client,
+        node,
+        id: &format_args!("{client}-{born_ms}-{opaque}-{at}"),
     })
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -94,6 +95,8 @@ pub(super) struct Session {
     /// The client's side, and this one as routes name it.
     pub(super) address: SocketAddr,
     pub(super) local_address: SocketAddr,
+    /// Both as `host:port`, which each message notes.
+    pub(super) address_texts: [String; 2],
     /// Set by its first heartbeat.
     client: Mutex<Option<Known>>,
     /// Hashes of the consumer groups that heartbeats on this connection have named.
@@ -133,10 +136,8 @@ pub(super) async fn serve(
     let (reader, writer) = tokio::io::split(connection);
     let (notices, told) = mpsc::channel(NOTICES_MAX);
     let (answers, answered) = mpsc::channel(ANSWERS_MAX);
-    let (address, client, gone) = (connected.address, Mutex::default(), CancellationToken::new());
-    let joined = Mutex::default();
-    let session = Session { service, name, address, local_address, client, joined, notices, gone };
-    let session = Arc::new(session);
+    let address = connected.address;
+    let session = Arc::new(Session::new(service, name, [address, local_address], notices));
     let reading = async {
         match session.clone().read(reader, &connected, answers, stop).await {
             // It makes room for a newcomer, who waits until it is closed: what is under way is not answered.
@@ -171,6 +172,18 @@ fn address_in_routes(config: &Config, name: u32, connected: SocketAddr) -> Socke
 }
 
 impl Session {
+    fn new(
+        service: Service,
+        name: Option<u32>,
+        addresses: [SocketAddr; 2],
+        notices: mpsc::Sender<Waiting>,
+    ) -> Self {
+        let [address, local_address] = addresses;
+        let address_texts = addresses.map(|address| address.to_string());
+        let (client, joined, gone) = Default::default();
+        Self { service, name, address, local_address, address_texts, client, joined, notices, gone }
+    }
+
     async fn read(
         self: Arc<Self>,
         reader: ReadHalf<Connection>,
@@ -186,17 +199,21 @@ impl Session {
         let mut begins_within = FIRST_WITHIN;
         // Unless this node stops: then the client is told that there is nothing.
         let ends_waits = self.gone.clone().drop_guard();
+        let mut stopped = pin!(stop.cancelled());
+        let mut closed = pin!(answers.closed());
         loop {
             let held = self.service.node.memory.request(Some(self.address));
             let next = async {
-                tokio::time::timeout(begins_within, reader.fill_buf()).await??;
+                if reader.buffer().is_empty() {
+                    tokio::time::timeout(begins_within, reader.fill_buf()).await??;
+                }
                 let frame = read_frame(&mut reader, |bytes| held.add(bytes));
                 tokio::time::timeout(ARRIVAL_MAX, frame).await?
             };
             let frame = tokio::select! {
                 frame = next => frame?,
-                () = answers.closed() => return Ok(()),
-                () = stop.cancelled() => {
+                () = &mut closed => return Ok(()),
+                () = &mut stopped => {
                     ends_waits.disarm();
                     return Ok(());
                 }
@@ -257,7 +274,7 @@ impl Session {
                 tokio::task::yield_now().await;
             }
             let bytes = frame.encode();
-            held.hold(bytes.len());
+            held.hold_unless_small(bytes.len());
             let mut rest = &bytes[..];
             while !rest.is_empty() {
                 let taken = tokio::time::timeout(STALLED_MAX, writer.write(rest)).await??;
@@ -424,10 +441,9 @@ impl Session {
 
     /// Who sent a request that is to be answered within `limit`.
     pub(super) fn caller(&self, limit: Duration) -> Caller {
-        let client = self.client.lock().clone();
-        let address = self.address.to_string();
-        let (client_id, language) = match client {
-            Some(known) => (known.id, known.language),
+        let address = self.address_texts[0].clone();
+        let (client_id, language) = match &*self.client.lock() {
+            Some(known) => (known.id.clone(), known.language.clone()),
             None => (address.clone(), "unknown".to_owned()),
         };
         let answer = self.service.node.memory.answer(&client_id, &address);
@@ -571,16 +587,7 @@ mod tests {
 
     fn session(node: &Node) -> Session {
         let address = SocketAddr::from(([127, 0, 0, 1], 1));
-        Session {
-            service: Service::new(node.clone()),
-            name: Some(0),
-            address,
-            local_address: address,
-            client: Mutex::default(),
-            joined: Mutex::default(),
-            notices: mpsc::channel(1).0,
-            gone: CancellationToken::new(),
-        }
+        Session::new(Service::new(node.clone()), Some(0), [address; 2], mpsc::channel(1).0)
     }
 
     #[test]

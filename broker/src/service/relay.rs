@@ -225,7 +225,7 @@ impl Relay for RelayService {
     ) -> Result<Response<Self::CallsStream>, Status> {
         let (answers, mut answered) = mpsc::channel(STREAMED_WAITING_MAX);
         let gone = CancellationToken::new();
-        let answering = answer_all(self.node.clone(), request.into_inner(), answers, gone.clone());
+        let answering = answer_all(self.node.clone(), request.into_inner(), answers);
         self.threads.spawn(gone.clone().run_until_cancelled_owned(answering));
         let until_gone = gone.drop_guard();
         Ok(Response::new(Box::pin(futures::stream::poll_fn(move |context| {
@@ -273,12 +273,11 @@ fn hold(node: &Node, call: &wire::RelayedCall) -> Result<HeldRequest, Status> {
     if held.add(call.call.len()) { Ok(held) } else { Err(Status::resource_exhausted(text)) }
 }
 
-/// Carries out the calls of a stream side by side, each until its deadline or until the asking node is `gone`.
+/// Carries out the calls of a stream side by side, each until its deadline.
 async fn answer_all(
     node: Node,
     mut calls: Streaming<wire::RelayedCall>,
     answers: mpsc::Sender<wire::RelayedAnswer>,
-    gone: CancellationToken,
 ) {
     let node = Arc::new(node);
     let places = Arc::new(Semaphore::new(CALLS_MAX));
@@ -286,7 +285,7 @@ async fn answer_all(
         // An error means that the semaphore was closed, which nobody does.
         let Ok(place) = places.clone().acquire_owned().await else { return };
         let (node, answers) = (node.clone(), answers.clone());
-        task::spawn(gone.clone().run_until_cancelled_owned(async move {
+        task::spawn(async move {
             let (number, timeout) = (call.number, Duration::from_millis(call.timeout_ms));
             let answering = async {
                 let _held = hold(&node, &call)?;
@@ -299,7 +298,7 @@ async fn answer_all(
             // An error means that the asking node has gone.
             let _ = answers.send(wire::RelayedAnswer { part, number, error }).await;
             drop(place);
-        }));
+        });
     }
 }
 
@@ -409,7 +408,7 @@ async fn decode_and_carry_out<C: Call>(
         Outcome::Refused(_) | Outcome::Elsewhere => Vec::new(),
     };
     let bytes = Bytes::from(encode(&outcome)?);
-    caller.answer.hold(bytes.len());
+    caller.answer.hold_unless_small(bytes.len());
     Ok(Answer { bytes, receipt_handles, held: caller.answer })
 }
 

@@ -3,7 +3,7 @@
 //! Binary: code (2), language (1), version (2), opaque (4), flag (4), length of the remark (4) and the remark, length of
 //! the fields (4) and for each the length of its name (2), the name, the length of its value (4), the value.
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
 use std::fmt;
 
 use bytes::Buf;
@@ -12,10 +12,12 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde::Deserializer;
 use serde::Serialize;
+use serde::Serializer;
+use serde::de::DeserializeSeed;
 use serde::de::MapAccess;
 use serde::de::Visitor;
-use serde_json::Value;
 
+use super::Fields;
 use super::Form;
 use super::Frame;
 use super::FrameError;
@@ -32,7 +34,7 @@ const LANGUAGES: [&str; 14] = [
 /// Borrows what it writes, and owns what it reads.
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Json<Text, Fields> {
+struct Json<Text, Map> {
     code: i32,
     #[serde(default)]
     language: Text,
@@ -45,38 +47,93 @@ struct Json<Text, Fields> {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     remark: Option<Text>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    ext_fields: Option<Fields>,
+    ext_fields: Option<Map>,
     #[serde(rename = "serializeTypeCurrentRPC", skip_deserializing)]
     form: &'static str,
 }
 
-/// Fields as texts, without those that are null.
-#[derive(Default)]
-struct Fields(BTreeMap<String, String>);
+/// A name, which is borrowed unless it has an escape.
+#[derive(Deserialize)]
+struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
 
-impl<'de> Deserialize<'de> for Fields {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(Self::default())
+/// Reads the fields of a header.
+struct AllFields;
+
+/// Reads the value of one field, and adds that. Some clients send numbers and booleans as such; null is no value.
+struct OneField<'a>(&'a mut Fields, &'a str);
+
+impl Serialize for Fields {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.iter())
     }
 }
 
-impl<'de> Visitor<'de> for Fields {
-    type Value = Self;
+impl<'de> Deserialize<'de> for Fields {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(AllFields)
+    }
+}
+
+impl<'de> Visitor<'de> for AllFields {
+    type Value = Fields;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a map")
     }
 
-    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
-        while let Some((name, value)) = map.next_entry()? {
-            match value {
-                Value::Null => self.0.remove(&name),
-                Value::String(text) => self.0.insert(name, text),
-                // Some clients send numbers and booleans as such.
-                other => self.0.insert(name, other.to_string()),
-            };
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Fields, A::Error> {
+        let mut fields = Fields::default();
+        while let Some(Name(name)) = map.next_key()? {
+            map.next_value_seed(OneField(&mut fields, &name))?;
         }
-        Ok(self)
+        Ok(fields)
+    }
+}
+
+impl OneField<'_> {
+    fn set<E>(self, value: impl fmt::Display) -> Result<(), E> {
+        self.0.set(self.1, value);
+        Ok(())
+    }
+}
+
+impl<'de> DeserializeSeed<'de> for OneField<'_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
+        deserializer.deserialize_any(self)
+    }
+}
+
+impl Visitor<'_> for OneField<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a text, a number or a boolean")
+    }
+
+    fn visit_str<E>(self, value: &str) -> Result<(), E> {
+        self.set(value)
+    }
+
+    fn visit_u64<E>(self, value: u64) -> Result<(), E> {
+        self.set(value)
+    }
+
+    fn visit_i64<E>(self, value: i64) -> Result<(), E> {
+        self.set(value)
+    }
+
+    fn visit_f64<E>(self, value: f64) -> Result<(), E> {
+        self.set(value)
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<(), E> {
+        self.set(value)
+    }
+
+    fn visit_unit<E>(self) -> Result<(), E> {
+        Ok(())
     }
 }
 
@@ -88,7 +145,7 @@ pub(super) fn to_json(frame: &Frame) -> Vec<u8> {
         opaque: frame.opaque,
         flag: frame.flag,
         remark: Some(&frame.remark).filter(|remark| !remark.is_empty()),
-        ext_fields: Some(&frame.fields).filter(|fields| !fields.is_empty()),
+        ext_fields: Some(&frame.fields).filter(|fields| fields.iter().len() > 0),
         form: "JSON",
     };
     let mut header = Vec::with_capacity(USUAL_BYTES);
@@ -107,7 +164,7 @@ pub(super) fn from_json(header: &[u8]) -> Result<Frame, FrameError> {
         opaque: json.opaque,
         flag: json.flag,
         remark: json.remark.unwrap_or_default(),
-        fields: json.ext_fields.unwrap_or_default().0,
+        fields: json.ext_fields.unwrap_or_default(),
         ..Frame::default()
     })
 }
@@ -123,7 +180,7 @@ pub(super) fn to_binary(frame: &Frame) -> Vec<u8> {
     header.put_u32(frame.remark.len() as u32);
     header.put_slice(frame.remark.as_bytes());
     let mut fields = Vec::new();
-    for (name, value) in &frame.fields {
+    for (name, value) in frame.fields.iter() {
         fields.put_u16(name.len() as u16);
         fields.put_slice(name.as_bytes());
         fields.put_u32(value.len() as u32);
@@ -144,10 +201,10 @@ pub(super) fn from_binary(mut header: Bytes) -> Result<Frame, FrameError> {
     let flag = header.try_get_i32().map_err(short)?;
     let remark = take_text(&mut header, 4)?;
     let mut rest = take(&mut header, 4)?;
-    let mut fields = BTreeMap::new();
+    let mut fields = Fields::default();
     while !rest.is_empty() {
         let name = take_text(&mut rest, 2)?;
-        fields.insert(name, take_text(&mut rest, 4)?);
+        fields.set(&name, take_text(&mut rest, 4)?);
     }
     let language = language.map_or_else(String::new, |language| (*language).to_owned());
     let form = Form::Binary;

@@ -11,19 +11,21 @@
 //! Not here: what a code means to a server (`broker`, `namesrv`), and connections.
 
 pub mod codes;
+mod fields;
 mod header;
 pub mod properties;
 pub mod record;
 pub mod route;
 mod stream;
 
-use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use bytes::Buf;
 use bytes::BufMut;
 use bytes::Bytes;
 use bytes::BytesMut;
 
+pub use self::fields::Fields;
 pub use self::stream::read_frame;
 
 /// Bytes of a frame after its length: what clients accept themselves.
@@ -31,7 +33,7 @@ pub const FRAME_BYTES_MAX: usize = 16 << 20;
 
 /// Bytes of a header. The largest field is the properties of a message, of up to 32 KiB.
 const HEADER_BYTES_MAX: usize = 256 << 10;
-/// Fields of a header: requests have some twenty, and in memory small ones take many times their bytes.
+/// Fields of a header: requests have some twenty, and each lookup goes through all.
 const FIELDS_MAX: usize = 256;
 
 /// Bytes of the reason why a request was refused. Some quote a text of the client, which would get it back whether it reads
@@ -63,7 +65,7 @@ pub struct Frame {
     /// For people.
     pub remark: String,
     /// Everything else.
-    pub fields: BTreeMap<String, String>,
+    pub fields: Fields,
     /// Often JSON, or messages.
     pub body: Bytes,
     form: Form,
@@ -123,14 +125,14 @@ impl Frame {
     }
 
     /// Adds a field.
-    pub fn with(mut self, name: &str, value: impl ToString) -> Self {
-        self.fields.insert(name.to_owned(), value.to_string());
+    pub fn with(mut self, name: &str, value: impl Display) -> Self {
+        self.fields.set(name, value);
         self
     }
 
     /// A field, or an empty text.
     pub fn text(&self, name: &str) -> &str {
-        self.fields.get(name).map_or("", String::as_str)
+        self.fields.get(name).unwrap_or_default()
     }
 
     /// A field that is a number. `None`: it is absent, or no number.
@@ -195,8 +197,8 @@ impl Frame {
             1 => header::from_binary(header)?,
             _ => return Err(FrameError(format!("a header of form {form}"))),
         };
-        if frame.fields.len() > FIELDS_MAX {
-            let count = frame.fields.len();
+        let count = frame.fields.iter().len();
+        if count > FIELDS_MAX {
             let text = format!("a header with {count} fields; at most {FIELDS_MAX} are read");
             return Err(FrameError(text));
         }
@@ -248,7 +250,8 @@ mod tests {
         bytes.put_slice(header);
         let frame = Frame::decode(bytes.freeze()).unwrap();
         assert_eq!((frame.code, frame.text("topic")), (105, "TBW102"));
-        assert!(frame.number("queueId") == Some(3) && frame.is("batch") && frame.fields.len() == 3);
+        assert!(frame.number("queueId") == Some(3) && frame.is("batch"));
+        assert_eq!(frame.fields.get("none"), None);
         assert!(frame.reads_standard_json() && !frame.is_one_way());
     }
 

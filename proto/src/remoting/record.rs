@@ -164,10 +164,10 @@ pub fn host(text: &str) -> SocketAddr {
 
 /// The id of a message that names where it lies: the address of a broker, and the physical offset.
 pub fn offset_id(host: SocketAddr, physical_offset: i64) -> String {
-    let mut bytes = Vec::new();
+    let mut bytes = Vec::with_capacity(32);
     put_host(&mut bytes, host);
     bytes.put_i64(physical_offset);
-    bytes.iter().map(|byte| format!("{byte:02X}")).collect()
+    hex::encode_upper(bytes)
 }
 
 /// Fewest bytes of a message in a request with several.
