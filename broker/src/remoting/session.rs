@@ -65,9 +65,9 @@ const IDLE_MAX: Duration = Duration::from_secs(120);
 const FIRST_WITHIN: Duration = Duration::from_secs(10);
 /// A client that takes nothing for so long reads no more. What it was to be sent keeps memory from others.
 const STALLED_MAX: Duration = Duration::from_secs(30);
-/// How long clients wait for most answers, less the time that these travel. After 3 s they close the connection, and lose
-/// everything else that is under way on it.
-const ANSWER_WITHIN: Duration = Duration::from_millis(2_650);
+/// Time limit for most answers. It outlasts an election after 1.5 s of silence, and leaves clients time to try again: after
+/// 3 s they give up, close the connection, and lose everything else that is under way on it.
+const ANSWER_WITHIN: Duration = Duration::from_millis(2_450);
 /// The same for a lock of queues, for which they wait for 1 s.
 const LOCKED_WITHIN: Duration = Duration::from_millis(850);
 /// Bytes of a request that is no send.
@@ -593,6 +593,12 @@ mod tests {
     #[test]
     fn a_lock_is_answered_before_clients_close_the_connection() {
         assert!(answer_within(codes::LOCK_BATCH_MQ) < Duration::from_secs(1));
+    }
+
+    #[test]
+    fn a_send_outlasts_an_election_and_leaves_its_client_time_to_try_again() {
+        let within_ms = answer_within(codes::SEND_MESSAGE_V2).as_millis();
+        assert!((2_400..2_500).contains(&within_ms), "{within_ms}");
     }
 
     #[test]
