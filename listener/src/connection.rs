@@ -36,6 +36,8 @@ pub struct Connection {
     /// What was read of it, and the reader has not been given.
     read: Bytes,
     local_address: SocketAddr,
+    /// Whether [`Self::reset_on_crash`] is in effect.
+    resets: bool,
     place: ConnectionPlace,
     _open: OpenGuard,
 }
@@ -59,6 +61,15 @@ impl Transport {
         }
     }
 
+    /// The socket, unless it leads to another node.
+    fn of_client(&self) -> Option<&TcpStream> {
+        match self {
+            Transport::Plain(stream) => Some(stream),
+            Transport::Checked(_) => None,
+            Transport::Tls(stream) => Some(stream.get_ref().0),
+        }
+    }
+
     fn stream(&mut self) -> Pin<&mut dyn Stream> {
         match self {
             Transport::Plain(stream) => Pin::new(stream),
@@ -77,7 +88,7 @@ impl Connection {
     ) -> Self {
         let Opened { transport, role, read, .. } = opened;
         place.note_role(role);
-        Self { transport, read, local_address, place, _open: open }
+        Self { transport, read, local_address, resets: false, place, _open: open }
     }
 
     /// This side.
@@ -88,6 +99,21 @@ impl Connection {
     /// The other side.
     pub fn caller(&self) -> &Caller {
         self.place.caller()
+    }
+
+    /// If this process dies, the kernel resets the connection instead of closing it. Dropping it closes it as usual.
+    pub fn reset_on_crash(&mut self) {
+        self.resets = self.transport.of_client().is_some_and(|tcp| tcp.set_zero_linger().is_ok());
+    }
+}
+
+impl Drop for Connection {
+    #[allow(deprecated, reason = "only a time to linger blocks the thread, and this sets none")]
+    fn drop(&mut self) {
+        if let Some(tcp) = self.transport.of_client().filter(|_| self.resets) {
+            // A reset would discard answers that are not sent yet. After an error, none can be sent anyway.
+            let _ = tcp.set_linger(None);
+        }
     }
 }
 

@@ -126,10 +126,13 @@ struct Answer {
 /// Serves the client until it closes the connection, or `stop`; what is under way then is answered.
 pub(super) async fn serve(
     service: Service,
-    connection: Connection,
+    mut connection: Connection,
     name: Option<u32>,
     stop: CancellationToken,
 ) {
+    // Java clients before 5.1.3 give up what is under way only when its connection is reset. When it is closed they wait: a
+    // send until it has no time left for another attempt, a pull for 30 s.
+    connection.reset_on_crash();
     let connected = connection.caller().clone();
     let local_address =
         address_in_routes(&service.node.config, name.unwrap_or(0), connection.local_address());

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::BufRead;
 use std::io::BufReader;
+use std::io::ErrorKind;
 use std::io::Read;
 use std::io::Write;
 use std::net::TcpStream;
@@ -23,6 +24,8 @@ use raftmq::client::OutgoingMessage;
 use raftmq::client::Producer;
 use raftmq::client::ProducerOptions;
 use raftmq_proto::Codec;
+use raftmq_proto::remoting::Frame;
+use raftmq_proto::remoting::codes::GET_BROKER_CLUSTER_INFO;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::HeartbeatRequest;
 use raftmq_proto::v2::HeartbeatResponse;
@@ -704,6 +707,19 @@ fn connections_leave_descriptors_for_the_log() {
     let damaged = raftmq(&words(&verify));
     assert_eq!(damaged.code(), 1);
     assert!(damaged.err().contains("in the frame of index 0"), "{}", damaged.err());
+}
+
+/// Only then do older Java clients try again at once what was under way.
+#[test]
+fn the_connection_of_a_classic_client_is_reset_when_its_broker_is_killed() {
+    let mut group = Cluster::start(1);
+    let mut client = TcpStream::connect(group.nodes[0].client()).unwrap();
+    client.write_all(&Frame::request(GET_BROKER_CLUSTER_INFO).encode()).unwrap();
+    // The request has been read: the kernel resets every connection that has unread bytes.
+    client.read_exact(&mut [0; 4]).unwrap();
+    group.nodes[0].kill();
+    let ended = client.read_to_end(&mut Vec::new()).unwrap_err();
+    assert_eq!(ended.kind(), ErrorKind::ConnectionReset);
 }
 
 /// As with a log collector that is stuck.
