@@ -5,6 +5,8 @@
 //! a name is that of a follower that lives, while there are two. Any node serves any name. The reasons stand in
 //! `docs/decisions/0017`.
 
+use std::cmp::Reverse;
+
 use serde_json::json;
 
 use crate::raftmq::GroupRoute;
@@ -69,10 +71,12 @@ pub const PORT_STEP: u32 = 3;
 
 /// The address of a broker name: a follower's, while there is one that the leader hears of. If there is only one, the
 /// leader has a name, too: clients keep a route for 30 s, and no send would succeed when the only node in it stops.
+///
+/// The follower with the lowest id has the fewest names: it is the first to stand for election when the leader dies.
 pub fn address(route: &GroupRoute, name: u32) -> String {
     let mut members: Vec<&RouteMember> = route.members.iter().collect();
     members.retain(|member| !member.is_silent && member.node_id != route.leader_id);
-    members.sort_by_key(|member| member.node_id);
+    members.sort_by_key(|member| Reverse(member.node_id));
     if members.len() < 2 {
         members.extend(route.members.iter().find(|member| member.node_id == route.leader_id));
     }
@@ -170,9 +174,20 @@ mod tests {
     #[test]
     fn a_name_is_at_a_follower_and_all_names_are_at_two_nodes_that_live() {
         let addresses = |route: GroupRoute| [0, 1, 2].map(|name| address(&route, name));
-        assert_eq!(addresses(route(1, &[])), ["10.0.0.2:1", "10.0.0.3:4", "10.0.0.2:7"]);
+        assert_eq!(addresses(route(1, &[])), ["10.0.0.3:1", "10.0.0.2:4", "10.0.0.3:7"]);
         assert_eq!(addresses(route(1, &[2])), ["10.0.0.3:1", "10.0.0.1:4", "10.0.0.3:7"]);
         assert_eq!(addresses(route(1, &[2, 3])), ["10.0.0.1:1", "10.0.0.1:4", "10.0.0.1:7"]);
+    }
+
+    #[test]
+    fn of_five_nodes_the_likely_next_leader_has_no_name() {
+        let mut route = route(1, &[]);
+        for node_id in [4, 5] {
+            let client_address = format!("10.0.0.{node_id}:8081");
+            route.members.push(RouteMember { node_id, client_address, ..Default::default() });
+        }
+        let addresses = [0, 1, 2].map(|name| address(&route, name));
+        assert_eq!(addresses, ["10.0.0.5:8081", "10.0.0.4:8081", "10.0.0.3:8081"]);
     }
 
     #[test]
@@ -203,13 +218,13 @@ mod tests {
     fn routes_are_json_as_clients_read_it() {
         let (route, text) = (route(1, &[]), |json| String::from_utf8(json).unwrap());
         let topic = text(topic(&[(&route, 1)], false));
-        let broker = r#"{"brokerAddrs":{0:"10.0.0.2:1"},"brokerName":"g.0","cluster":"c","enableActingMaster":false}"#;
+        let broker = r#"{"brokerAddrs":{0:"10.0.0.3:1"},"brokerName":"g.0","cluster":"c","enableActingMaster":false}"#;
         assert!(topic.starts_with(&format!(r#"{{"brokerDatas":[{broker},"#)), "{topic}");
         let queues = r#"{"brokerName":"g.1","perm":6,"readQueueNums":0,"topicSysFlag":0,"writeQueueNums":1}"#;
         assert!(topic.contains(queues), "{topic}");
         let clusters = text(clusters(&[&route], true));
         let parsed: serde_json::Value = serde_json::from_str(&clusters).unwrap();
         assert_eq!(parsed["clusterAddrTable"]["c"], json!(["g.0", "g.1", "g.2"]));
-        assert_eq!(parsed["brokerAddrTable"]["g.1"]["brokerAddrs"]["0"], "10.0.0.3:4");
+        assert_eq!(parsed["brokerAddrTable"]["g.1"]["brokerAddrs"]["0"], "10.0.0.2:4");
     }
 }
