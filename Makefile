@@ -133,7 +133,7 @@ sim-plans: build-sim
 # Ten leaders killed under official clients; prints the time without a send. It measures, so the brokers are those of
 # a release build.
 failover: build build-release
-	RAFTMQ_BIN=$(CARGO_TARGET_DIR)/release/raftmq $(TEST) --test failover -- --nocapture
+	RAFTMQ_BIN=$(CARGO_TARGET_DIR)/release/raftmq $(TEST) --test failover -- --nocapture --test-threads 1
 	RAFTMQ_BIN=$(CARGO_TARGET_DIR)/release/raftmq $(TEST) --test clients -- --ignored --nocapture
 
 # A full disk, migration from Apache RocketMQ, the example for Spring Boot.

@@ -26,6 +26,9 @@ const DEAD: Duration = Duration::from_millis(1500);
 /// aside until their next heartbeat to it succeeds, every 10 s. A client that has put two of three brokers aside makes all
 /// its attempts at the third one: that one must not be the next to die, whatever the server does.
 const WHOLE: Duration = Duration::from_secs(11);
+/// The same, so that classic clients have a route without the leader: they ask every 30 s, and name servers hear every 2 s
+/// who is back.
+const WHOLE_FOR_A_ROUTE: Duration = Duration::from_secs(35);
 /// For everything that is left, on a machine with other work.
 const DRAIN_LIMIT: Duration = Duration::from_secs(300);
 
@@ -36,6 +39,9 @@ fn failed_sends_max(client: Client) -> usize {
         // It does not try a send again.
         Client::Rust => usize::MAX,
         Client::Node => 30,
+        // It may still be connected to the leader. It forgets a send that is under way if another thread replaces the broken
+        // connection before that is cleaned up.
+        Client::ClassicJava => 2,
         _ => 10,
     }
 }
@@ -43,11 +49,26 @@ fn failed_sends_max(client: Client) -> usize {
 #[tokio::test(flavor = "multi_thread")]
 async fn applications_do_not_notice_that_ten_leaders_die() -> anyhow::Result<()> {
     let clients = [&Client::GRPC[..], &[Client::ClassicJava]].concat();
-    let directory = paths::scratch("leader-kills")?;
+    Box::pin(ten_leaders_die("leader-kills", &clients, WHOLE, failed_sends_max)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_classic_send_fails_when_each_leader_outlives_a_route() -> anyhow::Result<()> {
+    Box::pin(ten_leaders_die("leader-kills-classic", &Client::CLASSIC, WHOLE_FOR_A_ROUTE, |_| 0))
+        .await
+}
+
+async fn ten_leaders_die(
+    scratch: &str,
+    clients: &[Client],
+    whole: Duration,
+    failed_max: fn(Client) -> usize,
+) -> anyhow::Result<()> {
+    let directory = paths::scratch(scratch)?;
     let mut cluster = Cluster::start(&directory, Size::default()).await?;
     let endpoint = cluster.endpoint();
     let mut load = Vec::new();
-    for client in clients {
+    for &client in clients {
         client.build()?;
         let (name, kind) = (client.name(), client.consumers()[0]);
         cluster.create(&[name.to_owned()], &[name.to_owned()]).await?;
@@ -55,7 +76,7 @@ async fn applications_do_not_notice_that_ten_leaders_die() -> anyhow::Result<()>
         let producer = Producer::start(client, &directory, &endpoint, name, RATE).await?;
         load.push((client, producer, consumer));
     }
-    let killed = kill_leaders(&mut cluster).await;
+    let killed = kill_leaders(&mut cluster, whole).await;
     let (kills, end_ns) = (killed.with_context(|| cluster.log_tails())?, monotonic_ns());
 
     let mut sent = Vec::new();
@@ -79,14 +100,19 @@ async fn applications_do_not_notice_that_ten_leaders_die() -> anyhow::Result<()>
         println!("{name}: {failed} of {} sends failed; ms without one: {gaps_ms:?}", sends.len());
         ensure!(lost.is_empty(), "{name}: acknowledged and lost: {lost:?}");
         ensure!(stored_twice.is_empty(), "{name}: stored twice: {stored_twice:?}");
-        ensure!(*failed <= failed_sends_max(client), "{name}: {failed} sends failed");
+        ensure!(*failed <= failed_max(client), "{name}: {failed} sends failed");
     }
     cluster.agree().await?;
     Ok(())
 }
 
 /// Kills the leader and brings it back, again and again; returns when.
-async fn kill_leaders(cluster: &mut Cluster) -> anyhow::Result<Vec<(&'static str, u64)>> {
+async fn kill_leaders(
+    cluster: &mut Cluster,
+    whole: Duration,
+) -> anyhow::Result<Vec<(&'static str, u64)>> {
+    // The first route may be of a time when the leader had not heard of all followers.
+    tokio::time::sleep(whole).await;
     let mut kills = Vec::new();
     for _ in 0..KILLS {
         let leader = cluster.leader().await?;
@@ -95,7 +121,7 @@ async fn kill_leaders(cluster: &mut Cluster) -> anyhow::Result<Vec<(&'static str
         tokio::time::sleep(DEAD).await;
         cluster.restart(leader)?;
         cluster.caught_up(leader).await?;
-        tokio::time::sleep(WHOLE).await;
+        tokio::time::sleep(whole).await;
         cluster.ensure_alive()?;
     }
     Ok(kills)
