@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use raftmq_chaos_tests::cluster::now_ms;
-use raftmq_chaos_tests::driver::{Driver, EVENT_LIMIT};
+use raftmq_chaos_tests::driver::{Client, Driver, EVENT_LIMIT};
 use raftmq_chaos_tests::{judged, until};
 use serde_json::{Value, json};
 
@@ -12,9 +12,11 @@ use crate::Stage;
 
 /// How long a new division of the queues may take on a busy machine. Clients that are not told look every 20 s.
 const MOVED_WITHIN_MS: u64 = 10_000;
-/// The same where speed is judged: a second for the brokers, and one for the client. It has to start or stop, and Java 5
-/// divides the queues at most once a second.
-const JUDGED_WITHIN_MS: u64 = 1_000 + 1_000;
+/// The same where speed is judged: half a second for the brokers and for a client to start or stop, and the pauses of Java 5.
+/// It divides the queues at most once a second, and waits for half a second before it reads one that it has taken over.
+const JUDGED_JAVA_5_WITHIN_MS: u64 = 500 + 1_000 + 500;
+/// The same for clients that make no pauses.
+const JUDGED_WITHIN_MS: u64 = 1_000;
 /// Time for both members to read only their own queues.
 const SETTLED: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(20);
@@ -81,7 +83,11 @@ pub async fn queues_move_within_a_second(stage: &Stage<'_>) -> anyhow::Result<()
         ended = sending => return ended,
     };
     println!("ms until queues moved when a member came, ended, and was killed: {moved_ms:?}");
-    let limit_ms = judged(JUDGED_WITHIN_MS).unwrap_or(MOVED_WITHIN_MS);
+    let judged_ms = match stage.client {
+        Client::ClassicJava => JUDGED_JAVA_5_WITHIN_MS,
+        _ => JUDGED_WITHIN_MS,
+    };
+    let limit_ms = judged(judged_ms).unwrap_or(MOVED_WITHIN_MS);
     ensure!(moved_ms.iter().all(|it| *it < limit_ms), "{moved_ms:?} ms");
     Ok(())
 }
