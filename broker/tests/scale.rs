@@ -23,6 +23,8 @@ use cluster::resource;
 use raftmq_broker::command::Command;
 use raftmq_broker::command::NewMessage;
 use raftmq_broker::state::CommandReply;
+use raftmq_broker::state::Rejection;
+use raftmq_env::time;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2;
 use raftmq_proto::v2::Code;
@@ -87,51 +89,100 @@ fn a_trim_costs_the_same_with_many_consumptions_of_other_topics() {
     });
 }
 
-/// Topics from which a group of [`add_consumer_of_all`] consumes.
-const TOPICS: u32 = 100;
-
-fn with_topics(queue_count: u32) -> Replica {
-    let mut replica = Replica::new();
-    let topic = |number: u32| commands::topic(&format!("t-{number}"), queue_count);
-    apply(&mut replica, (0..TOPICS).map(topic));
-    replica
+/// Applies a command for each number from 1 to `count`.
+fn apply_each(replica: &mut Replica, count: u32, command: impl Fn(u32) -> Command) {
+    for numbers in Vec::from_iter(1..=count).chunks(1000) {
+        apply(replica, numbers.iter().copied().map(&command));
+    }
 }
 
-/// Creates a consumer group that subscribes to all topics. Returns the command that deletes it.
-fn add_consumer_of_all(replica: &mut Replica, name: &str) -> Command {
-    let replies = replica.apply(1, &[commands::group(name, 1)]);
-    let CommandReply::Group(group) = &replies[0] else { panic!("{replies:?}") };
-    let group_id = group.id;
-    let subscribe =
-        |topic_id| Command::Subscribe(wire::Subscribe { group_id, topic_id, ..Default::default() });
-    apply(replica, (1..=TOPICS).map(subscribe));
-    Command::DeleteGroup(wire::DeleteGroup { name: name.to_owned() })
+fn subscribe(group_id: u32, topic_id: u32) -> Command {
+    Command::Subscribe(wire::Subscribe { group_id, topic_id, ..Default::default() })
+}
+
+fn delete_topic(name: &str) -> Command {
+    Command::DeleteTopic(wire::DeleteTopic { name: name.to_owned(), in_steps: true })
+}
+
+fn delete_group(name: &str) -> Command {
+    Command::DeleteGroup(wire::DeleteGroup { name: name.to_owned(), in_steps: true })
+}
+
+/// Compares the CPU time of the entry that deletes something, and of the next one, after `fill` has added few and many things.
+fn deleting_costs_the_same(delete: &Command, fill: impl Fn(&mut Replica, u32)) {
+    let [few, many] = [1000, 10_000].map(|count: u32| {
+        let mut replica = Replica::new();
+        fill(&mut replica, count);
+        let begin = time::of_thread();
+        apply(&mut replica, [delete.clone()]);
+        apply(&mut replica, [Command::Renew(wire::Renew::default())]);
+        time::of_thread().saturating_sub(begin)
+    });
+    assert!(many < 4 * few, "with few: {few:?}, with many: {many:?}");
 }
 
 #[test]
-fn deleting_a_group_costs_the_same_with_many_queues() {
-    costs_the_same([1, 64].map(with_topics), |replica| {
-        let delete = add_consumer_of_all(replica, "g");
-        apply(replica, [delete])
+fn deleting_a_topic_costs_the_same_with_many_groups() {
+    deleting_costs_the_same(&delete_topic("t"), |replica, count| {
+        apply(replica, [commands::topic("t", 1)]);
+        apply_each(replica, count, |id| commands::group(&format!("g-{id}"), 1));
+        apply_each(replica, count, |id| subscribe(id, 1));
     });
 }
 
-/// Older versions delete every group as a small one, and nodes compare their state hashes.
 #[test]
-fn a_large_group_is_deleted_with_the_same_result_as_a_small_one() {
+fn deleting_a_group_costs_the_same_with_many_topics() {
+    deleting_costs_the_same(&delete_group("g"), |replica, count| {
+        apply(replica, [commands::group("g", 1)]);
+        apply_each(replica, count, |id| commands::topic(&format!("t-{id}"), 1));
+        apply_each(replica, count, |id| subscribe(1, id));
+    });
+}
+
+#[test]
+fn deleting_a_topic_costs_the_same_with_many_lite_topics_and_subscribers() {
+    deleting_costs_the_same(&delete_topic("t"), |replica, count| {
+        apply(replica, [commands::lite_parent("t", 2 * count), commands::group("g", 1)]);
+        apply_each(replica, 2 * count, |number| {
+            Command::SubscribeLite(wire::SubscribeLite {
+                group_id: 1,
+                topic_id: 1,
+                client_id: format!("c-{number}"),
+                added: vec![number.to_string()],
+                ..Default::default()
+            })
+        });
+    });
+}
+
+#[test]
+fn what_is_deleted_is_gone_at_once_and_leaves_the_tables_in_steps_also_after_a_restart() {
     const PROGRESS_TABLE: u8 = 5;
     const SUBSCRIPTIONS_TABLE: u8 = 14;
-    let [small, large] = [1, 64].map(|queue_count| {
-        let mut replica = with_topics(queue_count);
-        let [_, delete, _] =
-            ["before", "g", "after"].map(|name| add_consumer_of_all(&mut replica, name));
-        replica.applied.state_hash = 0;
-        apply(&mut replica, [delete]);
-        assert_eq!(replica.keys(PROGRESS_TABLE).len(), (2 * TOPICS * queue_count) as usize);
-        assert_eq!(replica.keys(SUBSCRIPTIONS_TABLE).len(), 2 * TOPICS as usize);
+    const GROUPS: u32 = 500;
+    let [running, restarted] = [false, true].map(|restarts| {
+        let mut replica = Replica::new();
+        apply(&mut replica, [commands::topic("t", 8), commands::topic("stays", 1)]);
+        apply_each(&mut replica, GROUPS, |id| commands::group(&format!("g-{id}"), 1));
+        apply_each(&mut replica, GROUPS, |id| subscribe(id, 1));
+        apply(&mut replica, [subscribe(1, 2), subscribe(2, 2)]);
+        // The name is free at once.
+        apply(&mut replica, [delete_topic("t"), delete_group("g-1"), commands::topic("t", 1)]);
+        assert!(replica.keys(PROGRESS_TABLE).len() > 2000);
+        for _ in 0..5 {
+            if restarts {
+                replica.reload();
+            }
+            let left = replica.state.read().view(&replica.store).consumptions();
+            assert_eq!(Vec::from_iter(left.iter().map(|(ids, _)| *ids)), [(2, 2)]);
+            let replies = replica.apply(1, &[subscribe(GROUPS, 1)]);
+            assert_eq!(replies, [CommandReply::Rejected(Rejection::TopicNotFound)]);
+        }
+        assert_eq!(replica.keys(PROGRESS_TABLE).len(), 1);
+        assert_eq!(replica.keys(SUBSCRIPTIONS_TABLE).len(), 1);
         replica.applied.state_hash
     });
-    assert_eq!(small, large);
+    assert_eq!(running, restarted);
 }
 
 /// A replica with this many messages in one queue.

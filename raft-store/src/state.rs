@@ -100,8 +100,12 @@ impl Batch {
         keys.iter().for_each(|key| self.writes.delete(key));
     }
 
-    /// Removes every key in `from..to` without changing the state hash. The caller names each part of the range that has keys
-    /// with [`Self::delete_range_of`], which then needs no keys.
+    /// Removes `key` without changing the state hash: for what nobody reads any more.
+    pub fn delete_unhashed(&mut self, key: &[u8]) {
+        self.writes.delete(key);
+    }
+
+    /// The same for every key in `from..to`.
     pub fn delete_range_unhashed(&mut self, from: &[u8], to: &[u8]) {
         self.writes.delete_range(from, to);
     }

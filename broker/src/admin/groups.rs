@@ -139,7 +139,8 @@ pub(super) async fn delete(
     node: &Node,
     request: wire::DeleteGroupRequest,
 ) -> Result<wire::DeleteGroupResponse, Status> {
-    define(node, &Command::DeleteGroup(wire::DeleteGroup { name: request.name })).await?;
+    let delete = wire::DeleteGroup { name: request.name, in_steps: node.raft.feature_level() >= 1 };
+    define(node, &Command::DeleteGroup(delete)).await?;
     Ok(wire::DeleteGroupResponse {})
 }
 

@@ -220,7 +220,8 @@ async fn delete_moved(node: &Node, told: &wire::Definition) -> Result<(), Propos
     let has_moved = node.state.read().topic(&name).is_some_and(|topic| !topic.is_here());
     // Without times, the topic comes back.
     if has_moved && told.kind() == Kind::Topic && told.times.is_some() {
-        node.proposer.propose(&Command::DeleteTopic(wire::DeleteTopic { name })).await?;
+        let delete = wire::DeleteTopic { name, in_steps: node.raft.feature_level() >= 1 };
+        node.proposer.propose(&Command::DeleteTopic(delete)).await?;
     }
     Ok(())
 }
@@ -240,8 +241,12 @@ async fn take_one(node: &Node, definition: &wire::Definition) -> Result<(), Prop
     if times.deleted_ms > known.deleted_ms {
         let delete = match kind {
             Kind::User => Command::DeleteUser(wire::DeleteUser { name: name.clone() }),
-            Kind::ConsumerGroup => Command::DeleteGroup(wire::DeleteGroup { name: name.clone() }),
-            Kind::Topic => Command::DeleteTopic(wire::DeleteTopic { name: name.clone() }),
+            Kind::ConsumerGroup => {
+                Command::DeleteGroup(wire::DeleteGroup { name: name.clone(), in_steps: true })
+            }
+            Kind::Topic => {
+                Command::DeleteTopic(wire::DeleteTopic { name: name.clone(), in_steps: true })
+            }
         };
         let times = wire::Times { deleted_ms: times.deleted_ms, ..Default::default() };
         node.proposer.propose(&Command::At(Box::new(delete), times)).await?;
@@ -543,7 +548,8 @@ mod tests {
         let message_types = vec![wire::MessageType::Fifo.into()];
         let ordered = wire::TopicRecord { message_types, ..topic.clone() };
         let moved = wire::Drain { topic_id: 1, to_group_id: 7, ..Default::default() };
-        let delete = Command::DeleteTopic(wire::DeleteTopic { name: topic.name.clone() });
+        let delete =
+            Command::DeleteTopic(wire::DeleteTopic { name: topic.name.clone(), in_steps: true });
         let deleted = wire::Times { deleted_ms: 5, ..Default::default() };
         let deleted = Command::At(Box::new(delete), deleted);
         for command in [deleted, create_topic(&ordered), Command::Drain(moved)] {

@@ -198,7 +198,7 @@ async fn process_due(node: &Node, term: u64, old_from_ms: &mut u64) -> bool {
     due.renew.extend(node.lanes.take_arrived(&node.state, ARRIVED_FOR, ARRIVED_MAX));
     let mut more = false;
     // Each entry that is applied frees some of what was forgotten: one is written even when it renews nothing.
-    let has_forgotten = node.state.read().consumptions.has_forgotten();
+    let has_forgotten = node.state.read().has_forgotten();
     if has_forgotten || !due.renew.is_empty() || !due.abandoned.is_empty() {
         let is_full = has_forgotten || due.renew.len() >= DUE_MAX || due.abandoned.len() >= DUE_MAX;
         let command = Command::Renew(wire::Renew {

@@ -703,7 +703,7 @@ pub(super) mod tests {
     /// Deletes topic t, and makes it anew with these messages.
     pub(crate) async fn make_anew(node: &Node, messages: Vec<NewMessage>) {
         let topic = "t".to_owned();
-        let delete = wire::DeleteTopic { name: topic.clone() };
+        let delete = wire::DeleteTopic { name: topic.clone(), in_steps: true };
         let create = wire::CreateTopic { name: topic, queue_count: 1, ..Default::default() };
         for command in [
             Command::DeleteTopic(delete),

@@ -306,6 +306,11 @@ impl Consumption {
         self.by_owner.contains_key(client_id) || self.lite.of_client(client_id).is_some()
     }
 
+    /// All such clients, some of them twice.
+    fn clients(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.by_owner.keys().chain(self.lite.members().map(|(client_id, _)| client_id))
+    }
+
     fn schedule(&mut self, queue_id: u32, offset: u64, record: &wire::InflightRecord) {
         let place = (record.visible_at_ms, queue_id, offset);
         let places = match is_owned(record) {
@@ -491,10 +496,18 @@ pub(crate) struct Consumptions {
     /// What was in flight until a reset, by ids and queue id. The indexes of the consumption still have entries for it.
     /// Nothing at an offset that is in flight again.
     forgotten: BTreeMap<((u32, u32), u32), Vec<Progress>>,
+    /// Ids of deleted topics and groups whose consumptions wait for [`Self::take_deleted`]. Nothing else finds those.
+    deleted_topics: BTreeSet<u32>,
+    deleted_groups: BTreeSet<u32>,
+    /// What `by_client` still has of those that were taken.
+    stale_clients: Vec<(Arc<str>, (u32, u32))>,
 }
 
 impl Consumptions {
     pub(crate) fn get(&self, (group_id, topic_id): &(u32, u32)) -> Option<&Consumption> {
+        if self.is_deleted((*group_id, *topic_id)) {
+            return None;
+        }
         self.by_topic.get(&(*topic_id, *group_id))
     }
 
@@ -503,10 +516,13 @@ impl Consumptions {
         &mut self,
         (group_id, topic_id): &(u32, u32),
     ) -> Option<&mut Consumption> {
+        if self.is_deleted((*group_id, *topic_id)) {
+            return None;
+        }
         self.by_topic.get_mut(&(*topic_id, *group_id))
     }
 
-    /// See [`Self::get_mut`]; made if missing.
+    /// See [`Self::get_mut`]; made if missing. The group and the topic must exist.
     pub(crate) fn get_or_insert(&mut self, ids: (u32, u32)) -> &mut Consumption {
         self.by_topic.entry((ids.1, ids.0)).or_insert_with(|| {
             self.by_group.insert(ids);
@@ -516,7 +532,9 @@ impl Consumptions {
 
     /// Each with its ids, by topic.
     pub(crate) fn iter(&self) -> impl Iterator<Item = ((u32, u32), &Consumption)> {
-        self.by_topic.iter().map(|((topic_id, group_id), it)| ((*group_id, *topic_id), it))
+        let all = self.by_topic.iter();
+        let all = all.map(|((topic_id, group_id), it)| ((*group_id, *topic_id), it));
+        all.filter(move |(ids, _)| !self.is_deleted(*ids))
     }
 
     /// Those of one topic.
@@ -525,7 +543,9 @@ impl Consumptions {
         topic_id: u32,
     ) -> impl Iterator<Item = ((u32, u32), &Consumption)> {
         let range = self.by_topic.range((topic_id, 0)..=(topic_id, u32::MAX));
-        range.map(|((topic_id, group_id), it)| ((*group_id, *topic_id), it))
+        let all = range.map(|((topic_id, group_id), it)| ((*group_id, *topic_id), it));
+        let exists = !self.deleted_topics.contains(&topic_id);
+        all.take_while(move |_| exists).filter(move |(ids, _)| !self.is_deleted(*ids))
     }
 
     /// Ids of those of one topic.
@@ -535,10 +555,12 @@ impl Consumptions {
 
     /// Ids of those of one group.
     pub(crate) fn ids_of_group(&self, group_id: u32) -> impl Iterator<Item = (u32, u32)> + '_ {
-        self.by_group.range((group_id, 0)..=(group_id, u32::MAX)).copied()
+        let all = self.by_group.range((group_id, 0)..=(group_id, u32::MAX)).copied();
+        let exists = !self.deleted_groups.contains(&group_id);
+        all.take_while(move |_| exists).filter(move |ids| !self.is_deleted(*ids))
     }
 
-    /// Ids of those in which deliveries are kept for a client, or it subscribes to lite topics.
+    /// Ids of those in which deliveries are kept for a client, or it subscribes to lite topics. Some may be deleted.
     pub(crate) fn ids_of_client(&self, client_id: &str) -> impl Iterator<Item = (u32, u32)> + '_ {
         self.by_client.get(client_id).into_iter().flatten().copied()
     }
@@ -561,7 +583,8 @@ impl Consumptions {
 
     /// Ids of those with something to do about deliveries since a time within this range, some of them twice.
     pub(crate) fn ids_with_work(&self, times: Range<u64>) -> impl Iterator<Item = (u32, u32)> + '_ {
-        self.by_work.range((times.start, (0, 0))..(times.end, (0, 0))).map(|(_, ids)| *ids)
+        let all = self.by_work.range((times.start, (0, 0))..(times.end, (0, 0)));
+        all.map(|(_, ids)| *ids).filter(move |ids| !self.is_deleted(*ids))
     }
 
     /// Clients after `last` that subscribe to lite topics or have deliveries that are kept for them.
@@ -574,16 +597,61 @@ impl Consumptions {
 
     /// Returns it, since it may take long to free.
     pub(crate) fn remove(&mut self, ids: (u32, u32)) -> Option<Consumption> {
+        let consumption = self.take(ids)?;
+        for client_id in consumption.clients() {
+            forget_client(&mut self.by_client, client_id, ids);
+        }
+        Some(consumption)
+    }
+
+    /// Removes it from everything but `by_client`.
+    fn take(&mut self, ids: (u32, u32)) -> Option<Consumption> {
         let consumption = self.by_topic.remove(&(ids.1, ids.0))?;
         self.by_group.remove(&ids);
         for time_ms in consumption.next_work_ms().into_iter().flatten() {
             self.by_work.remove(&(time_ms, ids));
         }
-        let subscribers = consumption.lite.members().map(|(client_id, _)| client_id);
-        for client_id in consumption.by_owner.keys().chain(subscribers) {
-            forget_client(&mut self.by_client, client_id, ids);
-        }
         Some(consumption)
+    }
+
+    /// Deletes those of a topic, in constant time. Its id is never used again.
+    pub(super) fn delete_of_topic(&mut self, topic_id: u32) {
+        self.deleted_topics.insert(topic_id);
+    }
+
+    /// The same for a group.
+    pub(super) fn delete_of_group(&mut self, group_id: u32) {
+        self.deleted_groups.insert(group_id);
+    }
+
+    fn is_deleted(&self, (group_id, topic_id): (u32, u32)) -> bool {
+        self.deleted_topics.contains(&topic_id) || self.deleted_groups.contains(&group_id)
+    }
+
+    /// Removes one that was deleted, and returns it with its ids. [`Self::sweep`] forgets its clients later.
+    pub(super) fn take_deleted(&mut self) -> Option<((u32, u32), Consumption)> {
+        let ids = self.next_deleted()?;
+        let consumption = self.take(ids)?;
+        self.stale_clients.extend(consumption.clients().map(|client_id| (client_id.clone(), ids)));
+        Some((ids, consumption))
+    }
+
+    /// Also forgets deleted topics and groups of which nothing is left.
+    fn next_deleted(&mut self) -> Option<(u32, u32)> {
+        while let Some(topic_id) = self.deleted_topics.first().copied() {
+            let first = self.by_topic.range((topic_id, 0)..=(topic_id, u32::MAX)).next();
+            if let Some(((_, group_id), _)) = first {
+                return Some((*group_id, topic_id));
+            }
+            self.deleted_topics.remove(&topic_id);
+        }
+        while let Some(group_id) = self.deleted_groups.first().copied() {
+            if let Some(ids) = self.by_group.range((group_id, 0)..=(group_id, u32::MAX)).next() {
+                return Some(*ids);
+            }
+            self.deleted_groups.remove(&group_id);
+        }
+        None
     }
 
     /// Moves a cursor, and forgets what is in flight in the queue. Takes constant time: [`Self::sweep`] frees the
@@ -597,13 +665,20 @@ impl Consumptions {
         }
     }
 
-    /// Whether something is left to sweep.
+    /// Whether something is left to sweep, or for [`Self::take_deleted`].
     pub(crate) fn has_forgotten(&self) -> bool {
-        !self.forgotten.is_empty()
+        !(self.forgotten.is_empty()
+            && self.deleted_topics.is_empty()
+            && self.deleted_groups.is_empty()
+            && self.stale_clients.is_empty())
     }
 
-    /// Frees up to `count` deliveries that were forgotten.
+    /// Frees up to `count` deliveries that were forgotten, and as many clients of deleted consumptions.
     pub(crate) fn sweep(&mut self, count: usize) {
+        let kept = self.stale_clients.len().saturating_sub(count);
+        for (client_id, ids) in self.stale_clients.drain(kept..) {
+            forget_client(&mut self.by_client, &client_id, ids);
+        }
         for _ in 0..count {
             let Some((queue, parts)) = self.forgotten.first_key_value() else { return };
             let (ids, queue_id) = *queue;
@@ -818,6 +893,31 @@ mod tests {
         assert_eq!(owned(&all), [(0, 2), (1, 3)]);
         assert_eq!((all.kept_count(ids.0, "c"), all.kept_count(ids.0, "d")), (2, 0));
         assert_eq!((all.held_count("c"), all.held_count("d")), (2, 0));
+    }
+
+    #[test]
+    fn what_was_deleted_is_not_found_and_nothing_is_left_of_it() {
+        let mut all = Consumptions::default();
+        for ids in [(1, 1), (1, 2), (2, 1), (2, 2)] {
+            all.get_or_insert(ids);
+            let renew_client_id = "c".to_owned();
+            let owned = wire::InflightRecord { renew_client_id, ..record(1, 0) };
+            all.insert_delivery(ids, 0, 1, owned.into());
+        }
+        all.delete_of_topic(1);
+        all.delete_of_group(1);
+        assert!(all.get(&(1, 2)).is_none() && all.get_mut(&(2, 1)).is_none());
+        assert_eq!(Vec::from_iter(all.ids_of_topic(1).chain(all.ids_of_topic(2))), [(2, 2)]);
+        assert_eq!(Vec::from_iter(all.ids_of_group(1).chain(all.ids_of_group(2))), [(2, 2)]);
+        assert_eq!(Vec::from_iter(all.ids_with_work(0..u64::MAX)), [(2, 2)]);
+        assert_eq!(all.held_count("c"), 1);
+        assert_eq!(std::iter::from_fn(|| all.take_deleted()).count(), 3);
+        all.sweep(2);
+        assert!(all.has_forgotten());
+        all.sweep(2);
+        assert!(!all.has_forgotten());
+        assert_eq!(Vec::from_iter(all.ids_of_client("c")), [(2, 2)]);
+        assert_eq!((all.by_topic.len(), all.by_group.len(), all.by_work.len()), (1, 1, 1));
     }
 
     #[test]

@@ -27,6 +27,8 @@
 //! | 23 definition | kind (1), name | `Times` |
 //! | 24 moved topic | topic id (4) | id of the broker group that stores its messages now (8); all bits set: none yet |
 //!
+//! Tables 5, 6, 14 and 18 to 20 may have keys of deleted topics and groups for a while: see `apply::deleted`.
+//!
 //! A timer's log index and offset tell where its record was when it was set; they stay when the record
 //! is carried to the tail of the log. Queue offset `u64::MAX` of a message id: in no queue yet.
 

@@ -141,6 +141,8 @@ pub struct State {
     pub(crate) next_due_ms: u64,
     /// The newest complete backup that is on record.
     pub(crate) backup: wire::NoteBackup,
+    /// Deleted topics whose lite topics are still in `oldest`, from this queue id on.
+    deleted_parents: Vec<(Topic, u32)>,
     /// What was deleted and takes long to free: not while the state is locked.
     gone: Vec<Box<dyn Any + Send + Sync>>,
 }
@@ -303,6 +305,7 @@ impl Default for State {
             trimmed_before: 0,
             next_due_ms: u64::MAX,
             backup: wire::NoteBackup::default(),
+            deleted_parents: Vec::new(),
             gone: Vec::new(),
         }
     }
@@ -491,6 +494,7 @@ impl State {
             state.consumption(ids);
             state.consumptions.subscribe_lite(ids, &client_id, keys::u32_at(key, 9));
         });
+        state.find_deleted();
         store.scan(&[table::TIMER], &[table::TIMER + 1], |key, _| {
             state.next_due_ms = keys::timer_at(key, 1).due_ms;
             false

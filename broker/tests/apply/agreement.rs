@@ -117,12 +117,12 @@ pub fn commands() -> impl Strategy<Value = Command> {
         1 => (1..4u32, prop::collection::vec(queue_id(), 1..3)).prop_map(|(topic_id, queue_ids)| {
             Command::ExpireLiteTopics(wire::ExpireLiteTopics { topic_id, queue_ids })
         }),
-        1 => name().prop_map(|name| Command::DeleteTopic(wire::DeleteTopic { name })),
+        1 => name().prop_map(|name| Command::DeleteTopic(wire::DeleteTopic { name, in_steps: false })),
         2 => (name(), any::<bool>()).prop_map(|(name, fifo)| match fifo {
             true => simple::fifo_group(&name, 2),
             false => simple::group(&name, 2),
         }),
-        1 => name().prop_map(|name| Command::DeleteGroup(wire::DeleteGroup { name })),
+        1 => name().prop_map(|name| Command::DeleteGroup(wire::DeleteGroup { name, in_steps: false })),
         4 => receipt().prop_map(|r| Command::Ack(wire::Ack { receipt: Some(r) })),
         2 => (receipt(), 0..50u64).prop_map(|(r, time)| {
             Command::ChangeInvisible(wire::ChangeInvisible {
@@ -157,9 +157,9 @@ pub fn commands() -> impl Strategy<Value = Command> {
         3 => (name(), 0..5, prop::array::uniform3(0..4u64)).prop_map(|(name, kind, times_ms)| {
             let command = match kind {
                 0 => simple::topic(&name, 2),
-                1 => Command::DeleteTopic(wire::DeleteTopic { name }),
+                1 => Command::DeleteTopic(wire::DeleteTopic { name, in_steps: true }),
                 2 => simple::group(&name, 3),
-                3 => Command::DeleteGroup(wire::DeleteGroup { name }),
+                3 => Command::DeleteGroup(wire::DeleteGroup { name, in_steps: true }),
                 _ => simple::user(&name, 0),
             };
             let [created_ms, changed_ms, deleted_ms] = times_ms;

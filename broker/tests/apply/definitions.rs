@@ -57,7 +57,8 @@ fn what_is_from_before_feature_level_1_is_older_than_all_changes() {
 #[test]
 fn what_is_deleted_comes_back_only_if_it_was_created_since() {
     let mut replica = Replica::new();
-    let delete = || Command::DeleteGroup(wire::DeleteGroup { name: "g".to_owned() });
+    let delete =
+        || Command::DeleteGroup(wire::DeleteGroup { name: "g".to_owned(), in_steps: true });
     let create = |at_ms| at(commands::group("g", 3), at_ms, at_ms, 0);
     assert_eq!(attempts_after(&mut replica, 100, at(delete(), 0, 0, 60)), None);
     assert_eq!(attempts_after(&mut replica, 101, create(50)), None);

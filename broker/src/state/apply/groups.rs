@@ -1,7 +1,5 @@
 //! Consumer groups: made, changed and deleted, and with which filters their members receive.
 
-use std::iter;
-
 use prost::Message;
 use raftmq_proto::names;
 use raftmq_proto::raftmq as wire;
@@ -17,19 +15,6 @@ use super::table;
 /// Different filters of one group in one topic. What none of them wants is consumed, so each message
 /// is looked at with all of them.
 const SUBSCRIPTIONS_MAX: usize = 64;
-/// A group with more cursors than this is deleted with one range in each table. Smaller ones are deleted key by key: every
-/// range tombstone slows later reads of the tables.
-const CURSORS_DELETED_SINGLY_MAX: usize = 1000;
-/// The tables whose keys begin with the ids of a group and a topic, in the order in which [`Step::remove_consumption`] deletes
-/// from them: the state hash depends on it.
-const CONSUMPTION_TABLES: [u8; 6] = [
-    table::PROGRESS,
-    table::INFLIGHT,
-    table::BEHIND,
-    table::SUBSCRIPTIONS,
-    table::LITE_SUBSCRIPTION,
-    table::LOCK,
-];
 
 impl Step<'_> {
     pub(super) fn create_group(
@@ -85,72 +70,28 @@ impl Step<'_> {
         Ok(CommandReply::Group(record))
     }
 
-    pub(super) fn delete_group(&mut self, state: &mut State, name: &str) -> Outcome {
-        let id = state.group_ids.remove(name).ok_or(Rejection::GroupNotFound)?;
+    pub(super) fn delete_group(
+        &mut self,
+        state: &mut State,
+        command: &wire::DeleteGroup,
+    ) -> Outcome {
+        let id = state.group_ids.remove(&command.name).ok_or(Rejection::GroupNotFound)?;
         state.groups.remove(&id);
         self.batch.delete(&keys::key(table::GROUP, &[id]));
-        self.remove_consumptions_of_group(state, id);
+        if command.in_steps {
+            state.consumptions.delete_of_group(id);
+        } else {
+            for ids in Vec::from_iter(state.consumptions.ids_of_group(id)) {
+                self.remove_consumption(state, ids);
+            }
+        }
         // Messages that members of classic clients gave back: nobody else reads them.
-        let retries = names::retry_topic(name);
-        if state.topic_ids.contains_key(&retries) {
-            self.delete_topic(state, &retries)?;
+        let name = names::retry_topic(&command.name);
+        if state.topic_ids.contains_key(&name) {
+            self.delete_topic(state, &wire::DeleteTopic { name, in_steps: command.in_steps })?;
         }
         self.note_metadata(state);
         Ok(CommandReply::Done)
-    }
-
-    /// Gives the same state hash as [`Self::remove_consumption`] for each of them, which is what older versions do.
-    fn remove_consumptions_of_group(&mut self, state: &mut State, group_id: u32) {
-        let all = Vec::from_iter(state.consumptions.ids_of_group(group_id));
-        let consumptions = all.iter().filter_map(|ids| state.consumptions.get(ids));
-        let cursors = consumptions.flat_map(|consumption| consumption.each_from(0));
-        let cursor_count = cursors.take(CURSORS_DELETED_SINGLY_MAX + 1).count();
-        if cursor_count <= CURSORS_DELETED_SINGLY_MAX {
-            for ids in all {
-                self.remove_consumption(state, ids);
-            }
-            return;
-        }
-        for ids in all {
-            let Some(consumption) = state.consumptions.remove(ids) else { continue };
-            state.gone.push(Box::new(consumption));
-            for table in CONSUMPTION_TABLES {
-                let prefix = keys::key(table, &[ids.0, ids.1]);
-                self.batch.delete_range_of(&prefix, &keys::end_of(&prefix), &[]);
-            }
-        }
-        for table in CONSUMPTION_TABLES {
-            let prefix = keys::key(table, &[group_id]);
-            self.batch.delete_range_unhashed(&prefix, &keys::end_of(&prefix));
-        }
-    }
-
-    pub(super) fn remove_consumption(&mut self, state: &mut State, ids: (u32, u32)) {
-        let Some(consumption) = state.consumptions.remove(ids) else { return };
-        let prefix = |table| keys::key(table, &[ids.0, ids.1]);
-        let of_queue = |table, queue_id| keys::key(table, &[ids.0, ids.1, queue_id]);
-        let queues = || consumption.each_from(0);
-        let progress = queues().map(|(queue_id, _)| of_queue(table::PROGRESS, queue_id));
-        self.delete_all(&prefix(table::PROGRESS), progress);
-        let inflight = queues().flat_map(|(queue_id, progress)| {
-            let key =
-                move |offset| keys::offset_key(table::INFLIGHT, &[ids.0, ids.1, queue_id], offset);
-            progress.inflight.keys().copied().map(key)
-        });
-        self.delete_all(&prefix(table::INFLIGHT), inflight);
-        match queues().any(|(_, progress)| progress.behind_count > 0) {
-            true => self.delete_found(&prefix(table::BEHIND)),
-            false => self.delete_all(&prefix(table::BEHIND), iter::empty()),
-        }
-        let subscriptions = prefix(table::SUBSCRIPTIONS);
-        self.delete_all(&subscriptions, iter::once(subscriptions.clone()));
-        let lite = consumption.lite.members().flat_map(|(client_id, queue_ids)| {
-            queue_ids.iter().map(move |id| keys::lite_subscription_key(ids, *id, client_id))
-        });
-        self.delete_all(&prefix(table::LITE_SUBSCRIPTION), lite);
-        let locks = consumption.locks.keys().map(|queue_id| of_queue(table::LOCK, *queue_id));
-        self.delete_all(&prefix(table::LOCK), locks);
-        state.gone.push(Box::new(consumption));
     }
 
     pub(super) fn subscribe(&mut self, state: &mut State, command: wire::Subscribe) -> Outcome {

@@ -7,6 +7,7 @@ mod checkout;
 mod compacted;
 mod dead_letters;
 mod definitions;
+mod deleted;
 mod deliveries;
 mod groups;
 mod held_back;
@@ -151,12 +152,14 @@ impl Apply for Applier {
                 Err(rejection) => CommandReply::Rejected(rejection),
             });
         }
+        step.remove_deleted(&mut state);
         batch.put(&[table::COUNTERS, 1], &state.time_and_totals());
         self.is_metadata_changed |= state.revision != revision;
         // Readers see the change in memory only when the tables have it too.
         write(batch);
         // Frees memory that no command reads.
         state.consumptions.sweep(RELEASED_MAX);
+        state.sweep_lite(RELEASED_MAX);
         let gone = std::mem::take(&mut state.gone);
         drop(state);
         if !gone.is_empty() {
@@ -221,9 +224,9 @@ impl Step<'_> {
         match command {
             Command::Send(send) => self.send(state, send),
             Command::CreateTopic(command) => self.create_topic(state, command),
-            Command::DeleteTopic(command) => self.delete_topic(state, &command.name),
+            Command::DeleteTopic(command) => self.delete_topic(state, &command),
             Command::CreateGroup(command) => self.create_group(state, command),
-            Command::DeleteGroup(command) => self.delete_group(state, &command.name),
+            Command::DeleteGroup(command) => self.delete_group(state, &command),
             Command::Checkout(command) => self.checkout(state, &command),
             Command::Ack(command) => self.ack(state, &command.receipt.unwrap_or_default()),
             Command::ChangeInvisible(command) => self.change_invisible(state, &command),

@@ -30,7 +30,7 @@ use crate::state::SharedState;
 const TRIMMED_LOOKS_MAX: usize = 1000;
 const GROUPS_MIN: usize = 5;
 /// Up to this many keys are deleted one by one: every range tombstone slows later reads of the tables.
-const DELETED_SINGLY_MAX: usize = 64;
+pub(super) const DELETED_SINGLY_MAX: usize = 64;
 
 /// The work of one trim. Each queue that loses messages counts once for each consumer group of its topic, and at least
 /// [`GROUPS_MIN`] times: at most 200 queues.
@@ -97,9 +97,13 @@ impl Step<'_> {
     /// before entry `before`.
     fn cuts(&self, state: &mut State, before: u64) -> BTreeMap<(u32, u32), u64> {
         let mut cuts = BTreeMap::new();
-        for (_, topic_id, queue_id) in Vec::from_iter(state.older_than(before, (0, 0, 0))) {
+        for (index, topic_id, queue_id) in Vec::from_iter(state.older_than(before, (0, 0, 0))) {
             let queue = state.topics.get(&topic_id).and_then(|topic| topic.queue(queue_id));
-            let Some(queue) = queue.copied() else { continue };
+            let Some(queue) = queue.copied() else {
+                // A lite topic of a deleted topic: the next trim need not look.
+                state.oldest.remove(&(index, topic_id, queue_id));
+                continue;
+            };
             let min = first_kept(queue, before, |from, to, visit| {
                 self.index_entries((topic_id, queue_id), from, to, visit);
             });

@@ -12,6 +12,7 @@ use super::Rejection;
 use super::State;
 use super::Step;
 use super::keys;
+use super::retention::DELETED_SINGLY_MAX;
 use super::table;
 use crate::state::Queue;
 
@@ -112,14 +113,18 @@ impl Step<'_> {
         record
     }
 
-    pub(super) fn delete_topic(&mut self, state: &mut State, name: &str) -> Outcome {
-        let id = state.topic_ids.remove(name).ok_or(Rejection::TopicNotFound)?;
+    pub(super) fn delete_topic(
+        &mut self,
+        state: &mut State,
+        command: &wire::DeleteTopic,
+    ) -> Outcome {
+        let id = state.topic_ids.remove(&command.name).ok_or(Rejection::TopicNotFound)?;
         let topic = state.topics.remove(&id).ok_or(Rejection::TopicNotFound)?;
         let queues = || {
             let lite = topic.lite.each_from(0).map(|(queue_id, lite)| (queue_id, &lite.queue));
             (0..).zip(&topic.queues).chain(lite)
         };
-        for (queue_id, queue) in queues().filter(|(_, queue)| queue.min < queue.max) {
+        for (queue_id, queue) in (0..).zip(&topic.queues).filter(|(_, it)| it.min < it.max) {
             state.oldest.remove(&(queue.first.enqueued_index, id, queue_id));
             let expires_ms = queue.first.expires_ms(topic.record.retention_ms);
             state.expiring.remove(&(expires_ms, id, queue_id));
@@ -130,11 +135,17 @@ impl Step<'_> {
         let prefix = |table| keys::key(table, &[id]);
         let recorded = queues().map(|(queue_id, _)| keys::key(table::QUEUE, &[id, queue_id]));
         self.delete_all(&prefix(table::QUEUE), recorded);
-        let messages = queues().flat_map(|(queue_id, queue)| {
-            let key = move |offset| keys::offset_key(table::INDEX, &[id, queue_id], offset);
-            (queue.min..queue.max).map(key)
-        });
-        self.delete_all(&prefix(table::INDEX), messages);
+        let index = prefix(table::INDEX);
+        if topic.lite.len() > DELETED_SINGLY_MAX {
+            // To look for their messages could take long.
+            self.batch.delete_range(&index, &keys::end_of(&index));
+        } else {
+            let messages = queues().flat_map(|(queue_id, queue)| {
+                let key = move |offset| keys::offset_key(table::INDEX, &[id, queue_id], offset);
+                (queue.min..queue.max).map(key)
+            });
+            self.delete_all(&index, messages);
+        }
         self.delete_found(&prefix(table::HALF));
         let lite = topic.lite.each_from(0);
         let lite = lite.map(|(queue_id, _)| keys::key(table::LITE, &[id, queue_id]));
@@ -142,9 +153,16 @@ impl Step<'_> {
         if state.compacted.remove(&id) {
             self.delete_found(&prefix(table::NEWEST));
         }
-        state.gone.push(Box::new(topic));
-        for ids in Vec::from_iter(state.consumptions.ids_of_topic(id)) {
-            self.remove_consumption(state, ids);
+        match topic.lite.len() {
+            0 => state.gone.push(Box::new(topic)),
+            _ => state.deleted_parents.push((topic, 0)),
+        }
+        if command.in_steps {
+            state.consumptions.delete_of_topic(id);
+        } else {
+            for ids in Vec::from_iter(state.consumptions.ids_of_topic(id)) {
+                self.remove_consumption(state, ids);
+            }
         }
         self.note_metadata(state);
         Ok(CommandReply::Done)

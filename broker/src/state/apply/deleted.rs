@@ -1,0 +1,117 @@
+//! What deleted topics and consumer groups leave behind. There may be very much of it: each entry removes some, and the
+//! leader writes entries until nothing is left.
+//!
+//! Invariant: no command finds any of it, so neither an answer nor the state hash depends on when it goes.
+
+use super::State;
+use super::Step;
+use super::keys;
+use super::table;
+use crate::state::Consumption;
+
+/// After this many keys an entry removes no further consumption. Each counts as [`KEYS_MIN`] at least.
+const KEYS_REMOVED_MAX: usize = 1000;
+const KEYS_MIN: usize = 5;
+/// A consumption with more keys is deleted with one range in each table. Not smaller ones, of which there may be thousands:
+/// every range tombstone slows later reads of the tables.
+const KEYS_DELETED_SINGLY_MAX: usize = 2000;
+/// The tables whose keys begin with the ids of a group and a topic. The state hash depends on their order.
+const CONSUMPTION_TABLES: [u8; 6] = [
+    table::PROGRESS,
+    table::INFLIGHT,
+    table::BEHIND,
+    table::SUBSCRIPTIONS,
+    table::LITE_SUBSCRIPTION,
+    table::LOCK,
+];
+
+impl Step<'_> {
+    /// Removes a limited number of consumptions of deleted topics and groups.
+    pub(super) fn remove_deleted(&mut self, state: &mut State) {
+        let mut count = 0;
+        while count < KEYS_REMOVED_MAX {
+            let Some((ids, consumption)) = state.consumptions.take_deleted() else { return };
+            count += self.delete_keys_of(ids, &consumption).max(KEYS_MIN);
+            state.gone.push(Box::new(consumption));
+        }
+    }
+
+    /// Removes a consumption at once, with the state hash of versions that do not delete in steps.
+    pub(super) fn remove_consumption(&mut self, state: &mut State, ids: (u32, u32)) {
+        let Some(consumption) = state.consumptions.remove(ids) else { return };
+        for table in CONSUMPTION_TABLES {
+            let prefix = keys::key(table, &[ids.0, ids.1]);
+            self.batch.delete_range_of(&prefix, &keys::end_of(&prefix), &[]);
+        }
+        self.delete_keys_of(ids, &consumption);
+        state.gone.push(Box::new(consumption));
+    }
+
+    /// Deletes a consumption from the tables without changing the state hash. Returns how many keys it looked at.
+    fn delete_keys_of(&mut self, ids: (u32, u32), consumption: &Consumption) -> usize {
+        let prefix = |table| keys::key(table, &[ids.0, ids.1]);
+        let of_queue = |table, queue_id| keys::key(table, &[ids.0, ids.1, queue_id]);
+        let queues = || consumption.each_from(0);
+        let cursors = queues().map(|(queue_id, _)| of_queue(table::PROGRESS, queue_id));
+        let inflight = queues().flat_map(|(queue_id, progress)| {
+            let key =
+                move |offset| keys::offset_key(table::INFLIGHT, &[ids.0, ids.1, queue_id], offset);
+            progress.inflight.keys().copied().map(key)
+        });
+        let lite = consumption.lite.members().flat_map(|(client_id, queue_ids)| {
+            queue_ids.iter().map(move |id| keys::lite_subscription_key(ids, *id, client_id))
+        });
+        let locks = consumption.locks.keys().map(|queue_id| of_queue(table::LOCK, *queue_id));
+        // Cursors first: very many of them end the search.
+        let all = cursors.chain(inflight).chain(lite).chain(locks);
+        let mut found = vec![prefix(table::SUBSCRIPTIONS)];
+        found.extend(all.take(KEYS_DELETED_SINGLY_MAX));
+        if found.len() <= KEYS_DELETED_SINGLY_MAX && queues().any(|(_, it)| it.behind_count > 0) {
+            let behind = prefix(table::BEHIND);
+            self.scan(&behind, &keys::end_of(&behind), |key| {
+                found.push(key.to_vec());
+                found.len() <= KEYS_DELETED_SINGLY_MAX
+            });
+        }
+        if found.len() <= KEYS_DELETED_SINGLY_MAX {
+            found.iter().for_each(|key| self.batch.delete_unhashed(key));
+        } else {
+            for from in CONSUMPTION_TABLES.map(prefix) {
+                self.batch.delete_range_unhashed(&from, &keys::end_of(&from));
+            }
+        }
+        found.len()
+    }
+}
+
+impl State {
+    /// Whether later entries have something to remove.
+    pub(crate) fn has_forgotten(&self) -> bool {
+        self.consumptions.has_forgotten() || !self.deleted_parents.is_empty()
+    }
+
+    /// Forgets up to `count` lite topics of a deleted topic.
+    pub(super) fn sweep_lite(&mut self, count: usize) {
+        let Some((topic, from)) = self.deleted_parents.pop() else { return };
+        for (queue_id, lite) in topic.lite.each_from(from).take(count) {
+            self.oldest.remove(&(lite.queue.first.enqueued_index, topic.record.id, queue_id));
+        }
+        let next = topic.lite.each_from(from).nth(count).map(|(queue_id, _)| queue_id);
+        match next {
+            Some(next) => self.deleted_parents.push((topic, next)),
+            None => self.gone.push(Box::new(topic)),
+        }
+    }
+
+    /// After the tables were read: they may still have consumptions of deleted topics and groups.
+    pub(in crate::state) fn find_deleted(&mut self) {
+        for (group_id, topic_id) in Vec::from_iter(self.consumptions.iter().map(|(ids, _)| ids)) {
+            if !self.topics.contains_key(&topic_id) {
+                self.consumptions.delete_of_topic(topic_id);
+            }
+            if !self.groups.contains_key(&group_id) {
+                self.consumptions.delete_of_group(group_id);
+            }
+        }
+    }
+}
