@@ -98,8 +98,8 @@ pub(crate) enum Refusal {
     #[error("{0}")]
     Invalid(String),
     /// A limit is reached; later it may not be. See [`Self::over_limit`].
-    #[error("{0}")]
-    OverLimit(String),
+    #[error(transparent)]
+    OverLimit(Limit),
     /// A disk is nearly full: the sentence says which.
     #[error("{0}")]
     DiskFull(String),
@@ -111,6 +111,56 @@ pub(crate) enum Refusal {
     /// The state says no.
     #[error(transparent)]
     Rejected(#[from] Rejection),
+}
+
+/// Which limit is reached. The figures are those of the node that refuses.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub(crate) enum Limit {
+    #[error(
+        "topic {topic} takes {max} messages a second, and that many were sent to it; try again in a moment"
+    )]
+    SendRate { topic: String, max: u32 },
+    #[error("{max} receives of consumer group {group} wait for messages of topic {topic} already")]
+    WaitingReceives { group: String, topic: String, max: usize },
+    #[error("{max} receives and pulls are under way at this node")]
+    Polls { max: usize },
+    #[error("{max} requests are under way at this node")]
+    Requests { max: usize },
+    /// No one figure: what a client gets depends on what the others hold.
+    #[error(
+        "this node holds too many bytes of requests, or too many of this client or its address; try again in a moment"
+    )]
+    RequestBytes,
+    /// The same.
+    #[error("this node holds too many answers that were not read; try again in a moment")]
+    Answers,
+    #[error(
+        "this node has no room for another client, or none for one at this address: it knows {count} clients, with \
+         {} MiB of data about them",
+        *bytes >> 20
+    )]
+    Clients { count: usize, bytes: usize },
+    #[error(
+        "there are {topics} topics and {groups} consumer groups, and no more are created automatically: delete some, or \
+         create it with raftmq"
+    )]
+    Topics { topics: usize, groups: usize },
+}
+
+impl Limit {
+    /// The label `cause` of `raftmq_requests_refused_total`.
+    fn cause(&self) -> &'static str {
+        match self {
+            Self::SendRate { .. } => "send_rate",
+            Self::WaitingReceives { .. } => "waiting_receives",
+            Self::Polls { .. } => "polls",
+            Self::Requests { .. } => "requests",
+            Self::RequestBytes => "request_bytes",
+            Self::Answers => "answers",
+            Self::Clients { .. } => "clients",
+            Self::Topics { .. } => "topics",
+        }
+    }
 }
 
 /// What is wrong with a message.
@@ -212,10 +262,10 @@ impl Refusal {
         )
     }
 
-    /// A limit is reached; `cause` is counted.
-    pub(crate) fn over_limit(cause: &'static str, text: String) -> Self {
-        metrics::counter!("raftmq_requests_refused_total", "cause" => cause).increment(1);
-        Self::OverLimit(text)
+    /// A limit is reached, which is counted.
+    pub(crate) fn over_limit(limit: Limit) -> Self {
+        metrics::counter!("raftmq_requests_refused_total", "cause" => limit.cause()).increment(1);
+        Self::OverLimit(limit)
     }
 }
 
@@ -268,6 +318,15 @@ mod tests {
         let [topic, message_type, taken] = ["t", "FIFO", "NORMAL"].map(str::to_owned);
         let refused = Refusal::MessageType { topic, message_type, taken }.to_string();
         assert!(refused.ends_with("--type fifo"), "{refused}");
+    }
+
+    #[test]
+    fn a_limit_reaches_another_node_with_its_figures() {
+        let refusal = Refusal::OverLimit(Limit::Clients { count: 7, bytes: 3 << 20 });
+        let bytes = rmp_serde::to_vec_named(&refusal).unwrap();
+        assert_eq!(rmp_serde::from_slice::<Refusal>(&bytes).unwrap(), refusal);
+        let text = refusal.to_string();
+        assert!(text.ends_with("it knows 7 clients, with 3 MiB of data about them"), "{text}");
     }
 
     #[test]

@@ -23,6 +23,7 @@ use crate::node::memory::HeldAnswer;
 pub(crate) use crate::refusal::Failure;
 pub(crate) use crate::refusal::Fault;
 pub(crate) use crate::refusal::Flaw;
+pub(crate) use crate::refusal::Limit;
 pub(crate) use crate::refusal::Refusal;
 pub(crate) use crate::refusal::check_label;
 pub(crate) use crate::refusal::has_control;

@@ -42,6 +42,7 @@ use super::select::Selection;
 use super::select::View;
 use crate::log::proposer::Slot;
 use crate::log::proposer::Submitted;
+use crate::refusal::Limit;
 use crate::refusal::Refusal;
 use crate::state;
 use crate::state::CommandReply;
@@ -406,11 +407,8 @@ impl Lane {
     /// All are taken.
     pub(crate) fn wait(&self, group: &str, topic: &str) -> Result<OwnedSemaphorePermit, Refusal> {
         self.waiting.clone().try_acquire_owned().map_err(|_| {
-            let text = format!(
-                "{WAITING_MAX} receives of consumer group {group} wait for messages of topic \
-                 {topic} already"
-            );
-            Refusal::over_limit("waiting_receives", text)
+            let (group, topic) = (group.to_owned(), topic.to_owned());
+            Refusal::over_limit(Limit::WaitingReceives { group, topic, max: WAITING_MAX })
         })
     }
 

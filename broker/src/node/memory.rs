@@ -17,6 +17,7 @@ use raftmq_listener::HeldBytes;
 pub(crate) use raftmq_listener::HeldRequest;
 use raftmq_listener::Requests;
 
+use crate::refusal::Limit;
 use crate::refusal::Refusal;
 
 /// Bytes of all requests that arrive, wait or are served.
@@ -187,15 +188,12 @@ impl Drop for HeldAnswer {
 
 /// Why a request is refused that finds no room.
 pub(crate) fn too_many_bytes() -> Refusal {
-    let text = "this node holds too many bytes of requests, or too many of this client or its address; try \
-                again in a moment";
-    Refusal::over_limit("request_bytes", text.to_owned())
+    Refusal::over_limit(Limit::RequestBytes)
 }
 
 /// Why a client gets no answer that has no [`HeldAnswer::has_room`].
 pub(crate) fn too_many_answers() -> Refusal {
-    let text = "this node holds too many answers that were not read; try again in a moment";
-    Refusal::over_limit("answers", text.to_owned())
+    Refusal::over_limit(Limit::Answers)
 }
 
 #[cfg(test)]

@@ -32,6 +32,7 @@ use crate::call::Caller;
 use crate::call::Failure;
 use crate::call::Fault;
 use crate::call::Flaw;
+use crate::call::Limit;
 use crate::call::Refusal;
 use crate::call::Subject;
 use crate::call::check_label;
@@ -323,11 +324,7 @@ fn check_topic(node: &Node, send: &SendMessages) -> Result<Arc<wire::TopicRecord
     send.messages.iter().try_for_each(|it| check_for(&topic.record, it))?;
     let (topic_id, rate_max) = (topic.record.id, topic.record.send_rate_max);
     if !node.rates.send(topic_id, rate_max, send.messages.len()) {
-        let text = format!(
-            "topic {name} takes {rate_max} messages a second, and that many were sent to it; try again \
-             in a moment"
-        );
-        return Err(Refusal::over_limit("send_rate", text));
+        return Err(Refusal::over_limit(Limit::SendRate { topic: name.to_owned(), max: rate_max }));
     }
     Ok(topic.record.clone())
 }

@@ -112,6 +112,7 @@ pub(super) fn outcome(code: i32) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::call::Limit;
 
     #[test]
     fn limits_and_faults_of_clients_do_not_count_as_failures_of_the_broker() {
@@ -119,7 +120,7 @@ mod tests {
             let refused = Refused::from(refusal);
             (refused.code, refused.outcome)
         };
-        let over_limit = refused(Refusal::OverLimit(String::new()));
+        let over_limit = refused(Refusal::OverLimit(Limit::Answers));
         assert_eq!(over_limit, (SERVICE_NOT_AVAILABLE, "too_many_requests"));
         let disk_full = refused(Refusal::DiskFull(String::new()));
         assert_eq!(disk_full, (SERVICE_NOT_AVAILABLE, "service_not_available"));

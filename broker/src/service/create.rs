@@ -18,6 +18,7 @@ use super::Service;
 use crate::call::Call;
 use crate::call::Caller;
 use crate::call::Failure;
+use crate::call::Limit;
 use crate::call::Refusal;
 use crate::call::Subject;
 use crate::consume;
@@ -126,11 +127,7 @@ fn check_count(topics: usize, groups: usize) -> Result<(), Refusal> {
     if topics + 2 * groups < CREATED_MAX {
         return Ok(());
     }
-    let text = format!(
-        "there are {topics} topics and {groups} consumer groups, and no more are created automatically: delete some, or \
-         create it with raftmq"
-    );
-    Err(Refusal::over_limit("topics", text))
+    Err(Refusal::over_limit(Limit::Topics { topics, groups }))
 }
 
 fn check_room(node: &Node) -> Result<(), Refusal> {

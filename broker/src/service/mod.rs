@@ -32,6 +32,7 @@ pub(crate) use self::relay::RelayService;
 use crate::call::Call;
 use crate::call::Caller;
 use crate::call::Failure;
+use crate::call::Limit;
 use crate::call::Refusal;
 use crate::call::Subject;
 use crate::log::proposer;
@@ -119,17 +120,11 @@ impl Service {
     }
 
     fn place(&self, waits: bool) -> Result<OwnedSemaphorePermit, Refusal> {
-        let (places, cause) = match waits {
-            true => (&self.waiting, "polls"),
-            false => (&self.calls, "requests"),
+        let (places, limit) = match waits {
+            true => (&self.waiting, Limit::Polls { max: WAITING_MAX }),
+            false => (&self.calls, Limit::Requests { max: CALLS_MAX }),
         };
-        places.clone().try_acquire_owned().map_err(|_| {
-            let text = match waits {
-                true => format!("{WAITING_MAX} receives and pulls are under way at this node"),
-                false => format!("{CALLS_MAX} requests are under way at this node"),
-            };
-            Refusal::over_limit(cause, text)
-        })
+        places.clone().try_acquire_owned().map_err(|_| Refusal::over_limit(limit))
     }
 
     async fn until_answered<C: Call>(

@@ -43,6 +43,7 @@ pub(crate) use self::profile::profile;
 use super::memory::Memory;
 use super::notices::ClientAnswer;
 use crate::log::clock;
+use crate::refusal::Limit;
 use crate::refusal::Refusal;
 
 /// A client that was not heard of for this long is forgotten.
@@ -157,13 +158,8 @@ impl Clients {
                 known.index(id, &before.profile, &before.publishes);
                 known.by_id.put(id.to_owned(), before);
             }
-            let text = format!(
-                "this node has no room for another client, or none for one at this address: it knows {} clients, with \
-                 {} MiB of data about them",
-                known.by_id.len(),
-                known.profile_bytes.bytes >> 20
-            );
-            return Err(Refusal::over_limit("clients", text));
+            let (count, bytes) = (known.by_id.len(), known.profile_bytes.bytes);
+            return Err(Refusal::over_limit(Limit::Clients { count, bytes }));
         }
         known.index(id, &profile, publishes);
         let none = BTreeMap::new();
