@@ -7,13 +7,11 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use prost_types::Timestamp;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::ended_record::How;
 use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::raftmq::found_message::Whereabouts;
 use raftmq_proto::raftmq::group_state;
-use raftmq_proto::v2;
 use tonic::Status;
 
 use super::check_answer;
@@ -65,7 +63,6 @@ struct Search<'a> {
     topic: &'a wire::TopicRecord,
     /// Those that are meant; none: any.
     queues: &'a [(u32, Queue)],
-    resource: v2::Resource,
     count: usize,
     queue_id: Option<u32>,
     /// Of the messages that were read.
@@ -80,9 +77,8 @@ impl<'a> Search<'a> {
         request: &wire::FindMessagesRequest,
     ) -> Result<Self, Status> {
         let count = limit("count", request.count, 1, COUNT_MAX)? as usize;
-        let resource = v2::Resource { name: request.topic.clone(), ..Default::default() };
         let (queue_id, bytes) = (request.queue_id, Cell::new(0));
-        Ok(Self { node, topic, queues, resource, count, queue_id, bytes })
+        Ok(Self { node, topic, queues, count, queue_id, bytes })
     }
 
     fn run(&self, by: Option<&By>) -> Result<wire::FindMessagesResponse, Status> {
@@ -148,7 +144,7 @@ impl<'a> Search<'a> {
                 Some((_, entry)) => {
                     found.set_whereabouts(Whereabouts::Delayed);
                     found.next_ms = timer.due_ms;
-                    found.message = self.waiting(&entry)?;
+                    self.add_waiting(&mut found, &entry)?;
                 }
                 None if finding::is_recalled(store, timer) => {
                     found.set_whereabouts(Whereabouts::Recalled);
@@ -161,7 +157,9 @@ impl<'a> Search<'a> {
             found.next_ms = half.timer.map_or(0, |timer| timer.due_ms);
             let timer = half.timer.and_then(|timer| state::timer(store, &timer));
             // None: decided meanwhile.
-            found.message = timer.map(|(_, entry)| self.waiting(&entry)).transpose()?.flatten();
+            if let Some((_, entry)) = timer {
+                self.add_waiting(&mut found, &entry)?;
+            }
         } else {
             let ended = finding::ended(store, self.id(), message_id);
             found.set_whereabouts(match ended.as_ref().map(wire::EndedRecord::how) {
@@ -289,7 +287,7 @@ impl<'a> Search<'a> {
     ) -> Result<Option<wire::FoundMessage>, Status> {
         let Some(message) = self.read(entry)? else { return Ok(None) };
         let placed = Placed::new(message, queue_id, offset, entry);
-        let message = grpc::message::placed(placed, &self.resource);
+        let message = grpc::message::placed(placed, &grpc::message::resource(&self.topic.name));
         let copies = copies(self.node, (self.id(), queue_id, offset), entry);
         Ok(Some(wire::FoundMessage {
             whereabouts: Whereabouts::InQueue.into(),
@@ -303,17 +301,16 @@ impl<'a> Search<'a> {
         }))
     }
 
-    /// A message that is in no queue yet; `None`: it is gone.
-    fn waiting(&self, entry: &IndexEntry) -> Result<Option<v2::Message>, Status> {
-        let Some(message) = self.read(entry)? else { return Ok(None) };
-        let mut message = grpc::message::to_client(message);
-        let properties = message.system_properties.get_or_insert_default();
-        properties.store_timestamp = Some(Timestamp {
-            seconds: (entry.stored_ms / 1000) as i64,
-            nanos: (entry.stored_ms % 1000 * 1_000_000) as i32,
-        });
-        message.topic = Some(self.resource.clone());
-        Ok(Some(message))
+    /// Adds a message that is in no queue yet, unless it is gone.
+    fn add_waiting(
+        &self,
+        found: &mut wire::FoundMessage,
+        entry: &IndexEntry,
+    ) -> Result<(), Status> {
+        let message = self.read(entry)?;
+        found.message =
+            message.map(|it| grpc::message::waiting(it, &self.topic.name, entry.stored_ms));
+        Ok(())
     }
 
     fn read(&self, entry: &IndexEntry) -> Result<Option<Record>, Status> {

@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::v2;
 use tonic::Status;
 
 use super::check_answer;
@@ -31,8 +30,7 @@ pub(super) async fn peek(
         let topic = state.topic(&request.topic).ok_or_else(|| no_topic(&request.topic))?;
         (topic.record.id, lite::queues(topic, &request.lite_topic, request.queue_id)?)
     };
-    let messages = reading(node, move |node| read(node, topic_id, &queues, &request)).await?;
-    Ok(wire::PeekMessagesResponse { messages })
+    reading(node, move |node| read(node, topic_id, &queues, &request)).await
 }
 
 fn read(
@@ -40,9 +38,9 @@ fn read(
     topic_id: u32,
     queues: &[(u32, Queue)],
     request: &wire::PeekMessagesRequest,
-) -> Result<Vec<v2::Message>, Status> {
+) -> Result<wire::PeekMessagesResponse, Status> {
     let count = limit("count", request.count, 1, PEEK_MAX)? as usize;
-    let resource = v2::Resource { name: request.topic.clone(), ..Default::default() };
+    let resource = grpc::message::resource(&request.topic);
     let (mut messages, mut bytes, mut lost) = (Vec::new(), 0, 0);
     for (queue_id, queue) in queues.iter().copied() {
         let from = |offset, keep| kept(node, topic_id, queue_id, (offset, queue.max), keep);
@@ -71,7 +69,7 @@ fn read(
             }
         }
     }
-    Ok(messages)
+    Ok(wire::PeekMessagesResponse { messages })
 }
 
 /// Which index entries of a range are wanted.

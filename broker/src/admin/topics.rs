@@ -2,10 +2,10 @@
 
 use raftmq_proto::names;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::MessageType;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::route;
 use raftmq_proto::route::QUEUES_DEFAULT;
-use raftmq_proto::v2::MessageType;
 use tonic::Code;
 use tonic::Status;
 

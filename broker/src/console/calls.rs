@@ -5,10 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use prost_types::Timestamp;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::admin_server::Admin;
-use raftmq_proto::v2;
 use tokio::time::Instant;
 use tonic::Request;
 use tonic::Response;
@@ -28,7 +26,6 @@ use crate::call::Subject;
 use crate::call::handle;
 use crate::consume::Ack;
 use crate::grpc;
-use crate::grpc::MessagingService;
 use crate::log::clock::now_ms;
 use crate::node::Node;
 use crate::produce::Recall;
@@ -43,7 +40,6 @@ const COUNT_MAX: u32 = 100;
 const LAGGING_MAX: usize = 5;
 /// Timers looked at for the delayed messages of one topic.
 const TIMERS_MAX: usize = 10_000;
-const INVISIBLE_DEFAULT_MS: u64 = 30_000;
 /// How long an overview waits for the leader: it is of use without one.
 const LEADER_WITHIN: Duration = Duration::from_millis(800);
 /// How long other calls may take: a receive waits for up to 20 s.
@@ -239,45 +235,18 @@ impl wire::console_server::Console for Calls {
     }
 
     async fn send(&self, request: Request<wire::SendRequest>) -> Answer<wire::SendResponse> {
-        let request = v2::SendMessageRequest { messages: vec![message(request.into_inner())] };
-        let messaging = MessagingService::new(self.console.service.clone());
-        let sent = messaging.send(&self.caller(ANSWER_WITHIN), request).await;
-        let mut sent = sent.map_err(|refusal| refused(&refusal))?;
-        let v2::SendResultEntry { message_id, offset, recall_handle, .. } =
-            sent.entries.pop().unwrap_or_default();
-        // -1: in no queue yet.
-        let offset = u64::try_from(offset).ok();
-        Ok(Response::new(wire::SendResponse { message_id, offset, recall_handle }))
+        let (service, caller) = (&self.console.service, self.caller(ANSWER_WITHIN));
+        let sent = grpc::console::send(service, &caller, request.into_inner()).await;
+        sent.map(Response::new).map_err(|refusal| refused(&refusal))
     }
 
     async fn receive(
         &self,
         request: Request<wire::ReceiveRequest>,
     ) -> Answer<wire::ReceiveResponse> {
-        let request = request.into_inner();
-        let duration = |ms| prost_types::Duration::try_from(Duration::from_millis(ms)).ok();
-        let topic = resource(request.topic);
-        let request = v2::ReceiveMessageRequest {
-            group: Some(resource(request.group)),
-            message_queue: Some(v2::MessageQueue {
-                topic: Some(topic.clone()),
-                ..Default::default()
-            }),
-            filter_expression: request.filter,
-            batch_size: i32::try_from(request.count).unwrap_or(i32::MAX),
-            invisible_duration: duration(match request.invisible_ms {
-                0 => INVISIBLE_DEFAULT_MS,
-                invisible_ms => invisible_ms,
-            }),
-            long_polling_timeout: duration(request.wait_ms),
-            ..Default::default()
-        };
-        let caller = self.caller(ANSWER_WITHIN);
-        let receive = grpc::receive(&request, &caller).map_err(|refusal| refused(&refusal))?;
-        let received = self.console.service.call(&caller, &receive).await;
-        let received = received.map_err(|refusal| refused(&refusal))?.into_iter();
-        let messages = received.map(|one| grpc::message::delivered(one, &topic, receive.invisible));
-        Ok(Response::new(wire::ReceiveResponse { messages: messages.collect() }))
+        let (service, caller) = (&self.console.service, self.caller(ANSWER_WITHIN));
+        let received = grpc::console::receive(service, &caller, request.into_inner()).await;
+        received.map(Response::new).map_err(|refusal| refused(&refusal))
     }
 
     async fn acknowledge(
@@ -297,39 +266,6 @@ impl wire::console_server::Console for Calls {
 
 fn shutting_down() -> Status {
     Status::unavailable("this node is shutting down")
-}
-
-fn resource(name: String) -> v2::Resource {
-    v2::Resource { name, ..Default::default() }
-}
-
-/// The message as a gRPC client would send it.
-fn message(sent: wire::SendRequest) -> v2::Message {
-    let timestamp = |time_ms: u64| Timestamp {
-        seconds: (time_ms / 1000) as i64,
-        nanos: (time_ms % 1000 * 1_000_000) as i32,
-    };
-    let said = |text: String| Some(text).filter(|text| !text.is_empty());
-    let message_id = said(sent.message_id);
-    let due_ms = (sent.delay_ms > 0).then(|| now_ms().saturating_add(sent.delay_ms));
-    let system_properties = v2::SystemProperties {
-        tag: said(sent.tag),
-        keys: sent.keys,
-        message_id: message_id.unwrap_or_else(|| format!("{:032X}", rand::random::<u128>())),
-        body_encoding: v2::Encoding::Identity.into(),
-        born_timestamp: Some(timestamp(now_ms())),
-        delivery_timestamp: due_ms.map(timestamp),
-        message_group: said(sent.message_group),
-        lite_topic: said(sent.lite_topic),
-        priority: sent.priority.map(|priority| i32::try_from(priority).unwrap_or(i32::MAX)),
-        ..Default::default()
-    };
-    v2::Message {
-        topic: Some(resource(sent.topic)),
-        user_properties: sent.properties,
-        system_properties: Some(system_properties),
-        body: sent.body,
-    }
 }
 
 /// What clients are refused, as operators are told.

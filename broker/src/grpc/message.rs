@@ -148,7 +148,7 @@ fn timestamp(time_ms: u64) -> Timestamp {
 }
 
 /// A message that is in no queue.
-pub(crate) fn to_client(message: Record) -> v2::Message {
+pub(super) fn to_client(message: Record) -> v2::Message {
     let mut message = message.into_message();
     let encoding = match message.body_encoding() {
         wire::Encoding::Identity => v2::Encoding::Identity,
@@ -198,6 +198,19 @@ pub(crate) fn to_client(message: Record) -> v2::Message {
     }
 }
 
+/// A topic or consumer group with this whole name.
+pub(crate) fn resource(name: &str) -> v2::Resource {
+    v2::Resource { name: name.to_owned(), ..Default::default() }
+}
+
+/// A message of `topic` that was stored at `stored_ms`, and is in no queue yet.
+pub(crate) fn waiting(message: Record, topic: &str, stored_ms: u64) -> v2::Message {
+    let mut message = to_client(message);
+    message.system_properties.get_or_insert_default().store_timestamp = Some(timestamp(stored_ms));
+    message.topic = Some(resource(topic));
+    message
+}
+
 /// A message in a queue of `topic`.
 pub(crate) fn placed(placed: Placed, topic: &v2::Resource) -> v2::Message {
     let Placed { message, queue_id, offset, stored_ms, is_dead_letter } = placed;
@@ -219,7 +232,7 @@ pub(crate) fn placed(placed: Placed, topic: &v2::Resource) -> v2::Message {
 }
 
 /// A message that was handed out, for this long.
-pub(crate) fn delivered(
+pub(super) fn delivered(
     delivered: Delivered,
     topic: &v2::Resource,
     invisible: Duration,

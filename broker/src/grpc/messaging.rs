@@ -182,7 +182,7 @@ impl MessagingService {
         })
     }
 
-    pub(crate) async fn send(
+    pub(super) async fn send(
         &self,
         caller: &Caller,
         request: v2::SendMessageRequest,

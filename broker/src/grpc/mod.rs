@@ -3,6 +3,7 @@
 //! Almost every error is a gRPC success with a status in its body, as clients expect.
 
 mod codes;
+pub(crate) mod console;
 mod intake;
 pub(crate) mod message;
 mod messaging;
@@ -14,4 +15,3 @@ pub(crate) use self::codes::code;
 pub(crate) use self::intake::Intake;
 pub(crate) use self::messaging::MessagingService;
 pub(crate) use self::receive::filter;
-pub(crate) use self::receive::receive;

@@ -35,7 +35,7 @@ const POLLING_MAX: Duration = Duration::from_secs(20);
 /// A receive that would have to be cut below this is refused rather than cut.
 const POLLING_MIN: Duration = Duration::from_secs(5);
 
-pub(crate) fn receive(
+pub(super) fn receive(
     request: &v2::ReceiveMessageRequest,
     caller: &Caller,
 ) -> Result<Receive, Refusal> {

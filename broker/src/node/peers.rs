@@ -15,7 +15,6 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
 use raftmq_proto::raftmq::peer_client::PeerClient;
 use raftmq_proto::raftmq::relay_client::RelayClient;
-use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use tonic::Code;
 use tonic::Request;
 use tonic::Status;
@@ -111,9 +110,9 @@ impl Node {
         Some(InterceptedService::new(channel, ForGroup::new(group.group_id)))
     }
 
-    /// A name server, which is asked what clients ask.
-    pub(crate) fn name_server(&self, address: &str) -> Option<MessagingServiceClient<Channel>> {
-        Some(MessagingServiceClient::new(self.peers.channel(address)?))
+    /// The connection to a name server, which is asked what clients ask.
+    pub(crate) fn name_server(&self, address: &str) -> Option<Channel> {
+        self.peers.channel(address)
     }
 
     /// The same for what only brokers ask.

@@ -11,6 +11,7 @@ use raftmq_proto::remoting::route::NAMES;
 use raftmq_proto::remoting::route::broker_name;
 use raftmq_proto::route::group_of;
 use raftmq_proto::v2;
+use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::time::Instant;
@@ -103,7 +104,7 @@ async fn ask_groups(
     topic: &str,
     consumer_group: &str,
 ) -> Result<Vec<String>, Status> {
-    let client = node.name_server(name_server);
+    let client = node.name_server(name_server).map(MessagingServiceClient::new);
     let mut client = client.ok_or_else(|| Status::invalid_argument("that is no address"))?;
     let resource = |name: &str| Some(v2::Resource { name: name.to_owned(), ..Default::default() });
     let (topic, group) = (resource(topic), resource(consumer_group));
