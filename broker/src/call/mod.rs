@@ -106,18 +106,19 @@ impl<'a> Subject<'a> {
     }
 }
 
-/// A request as the protocols name it: a method of a gRPC service, or a number.
+/// A request as the protocols name it: a method of a gRPC service, or a number with the method whose permission it
+/// needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RequestName {
     Method(&'static str),
-    Code(i32),
+    Code(i32, &'static str),
 }
 
 impl fmt::Display for RequestName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Method(name) => f.write_str(name),
-            Self::Code(code) => write!(f, "request {code}"),
+            Self::Code(code, _) => write!(f, "request {code}"),
         }
     }
 }

@@ -12,6 +12,7 @@ mod codes;
 mod consume;
 mod members;
 mod message;
+mod permissions;
 mod physical_offset;
 mod pop;
 mod produce;

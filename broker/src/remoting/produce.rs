@@ -23,13 +23,13 @@ use super::codes::malformed;
 use super::consume;
 use super::members;
 use super::message;
+use super::permissions::request_name;
 use super::physical_offset::PhysicalOffset;
 use super::session::Session;
 use crate::call::Access;
 use crate::call::Caller;
 use crate::call::Fault;
 use crate::call::Refusal;
-use crate::call::RequestName;
 use crate::call::Subject;
 use crate::call::compression;
 use crate::log::Record;
@@ -152,7 +152,7 @@ fn batch(request: &Frame) -> Result<Vec<Batched>, Refused> {
 async fn check(session: &Session, caller: &Caller, send: &SendMessages) -> Result<(), Refusal> {
     let mut others = send.messages.iter().filter(|message| message.topic != send.topic);
     others.try_for_each(|message| {
-        let request = RequestName::Code(codes::PULL_MESSAGE);
+        let request = request_name(codes::PULL_MESSAGE);
         let access = Access { request, ..caller.access.clone() };
         session.service.node.allow(&access, Subject::topic(&message.topic))
     })?;

@@ -32,6 +32,7 @@ use super::codes;
 use super::codes::Refused;
 use super::consume;
 use super::members;
+use super::permissions::request_name;
 use super::pop;
 use super::produce;
 use super::route;
@@ -40,7 +41,6 @@ use super::turns::Turns;
 use crate::call::Access;
 use crate::call::Caller;
 use crate::call::Refusal;
-use crate::call::RequestName;
 use crate::call::Subject;
 use crate::config::Config;
 use crate::node::clients::Waiting;
@@ -222,7 +222,7 @@ impl Session {
                 }
             };
             let Some(frame) = frame else { return Ok(()) };
-            if !frame.is_response() && RequestName::Code(frame.code).row().is_some() {
+            if !frame.is_response() && request_name(frame.code).row().is_some() {
                 // When the port is full, only connections that are not kept are closed to make room. With access control a
                 // client must have signed what it is before its connection is kept.
                 if !self.service.node.config.require_auth || self.is_identified() {
@@ -355,7 +355,7 @@ impl Session {
     }
 
     async fn authenticate(&self, request: &Frame) -> Result<Access, Refusal> {
-        let (node, name) = (&self.service.node, RequestName::Code(request.code));
+        let (node, name) = (&self.service.node, request_name(request.code));
         let signed = || Signed::of_frame(request);
         let authenticate = || node.authenticate(name, self.address.ip(), signed);
         if !node.config.require_auth || request.body.len() < LARGE_BODY_BYTES {
@@ -466,7 +466,7 @@ impl Session {
     pub(super) fn may_send(&self, topic: &str) -> bool {
         let access = self.client.lock().as_ref().map(|known| known.access.clone());
         let access = access.unwrap_or_default();
-        let access = Access { request: RequestName::Code(codes::END_TRANSACTION), ..access };
+        let access = Access { request: request_name(codes::END_TRANSACTION), ..access };
         self.service.node.may(&access, Subject::topic(topic))
     }
 
@@ -627,7 +627,7 @@ mod tests {
         let session = session(&node);
         let caller = session.caller(ANSWER_WITHIN);
         let all = (0..1200).chain(3000..3100).chain(200_000..200_200);
-        for code in all.filter(|code| RequestName::Code(*code).row().is_none()) {
+        for code in all.filter(|code| request_name(*code).row().is_none()) {
             let answer = session.carry_out(&caller, &Frame::request(code)).await;
             let refused = answer.err().map(|refused| refused.code);
             assert_eq!(refused, Some(codes::REQUEST_CODE_NOT_SUPPORTED), "{code} has none");

@@ -12,7 +12,6 @@ use std::sync::Arc;
 
 use raftmq_proto::names;
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::remoting::codes;
 use raftmq_proto::signature::Signed;
 
 use super::permissions::Need;
@@ -85,7 +84,7 @@ impl Node {
         let access = Access {
             user: client.user.as_deref().map(Arc::from),
             from: address.map_or(Access::default().from, |address| address.ip()),
-            request: RequestName::Code(codes::END_TRANSACTION),
+            request: RequestName::Method("end_transaction"),
             ..Access::default()
         };
         self.may(&access, Subject::topic(topic))

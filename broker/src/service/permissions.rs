@@ -1,9 +1,7 @@
 //! Which permission each request needs: the one table for all protocols.
 //!
 //! What a request is about (its topic, its consumer group) is found where it is carried out: see [`super::access`]. Names of
-//! methods are written as in Rust.
-
-use raftmq_proto::remoting::codes;
+//! methods are written as in Rust. A request of classic clients needs what the method needs that `remoting::permissions` names.
 
 use crate::call::RequestName;
 use crate::call::RequestName::Code;
@@ -53,130 +51,60 @@ impl RequestName {
     /// What it needs. `None`: it is not in the table. `broker/src/remoting/session.rs` tests that this is so only for what
     /// nobody answers.
     pub(crate) fn row(self) -> Option<Need> {
-        Some(match self {
-            Method("query_route") | Code(codes::GET_ROUTEINFO_BY_TOPIC) => topic(&[Pub, Sub, Get]),
+        let (Method(method) | Code(_, method)) = self;
+        Some(match method {
+            "query_route" => topic(&[Pub, Sub, Get]),
             // Addresses, which every name server tells.
-            Method("list_broker_groups") | Code(codes::GET_BROKER_CLUSTER_INFO) => NOTHING,
+            "list_broker_groups" => NOTHING,
             // Checks the syntax of a filter.
-            Code(codes::CHECK_CLIENT_CONFIG) => NOTHING,
+            "check_filter" => NOTHING,
             // A client speaks for itself only.
-            Method("notify_client_termination") | Code(codes::UNREGISTER_CLIENT) => NOTHING,
+            "notify_client_termination" => NOTHING,
 
-            Method("send_message" | "end_transaction" | "recall_message")
-            | Code(
-                codes::SEND_MESSAGE
-                | codes::SEND_MESSAGE_V2
-                | codes::SEND_BATCH_MESSAGE
-                | codes::SEND_REPLY_MESSAGE
-                | codes::SEND_REPLY_MESSAGE_V2
-                | codes::END_TRANSACTION
-                | codes::RECALL_MESSAGE,
-            ) => topic(&[Pub]),
+            "send_message" | "end_transaction" | "recall_message" => topic(&[Pub]),
 
             // Topics are those to which a client sends: the broker asks it about transactions there.
-            Method("telemetry") => Need { topic: &[Pub], ..group(&[Sub]) },
-            Method("heartbeat") | Code(codes::HEART_BEAT) => group(&[Sub]),
+            "telemetry" => Need { topic: &[Pub], ..group(&[Sub]) },
+            "heartbeat" => group(&[Sub]),
 
-            Method(
-                "query_assignment"
-                | "receive_message"
-                | "pull_message"
-                | "ack_message"
-                | "change_invisible_duration"
-                | "forward_message_to_dead_letter_queue"
-                | "sync_lite_subscription",
-            )
-            | Code(
-                codes::QUERY_ASSIGNMENT
-                | codes::PULL_MESSAGE
-                | codes::LITE_PULL_MESSAGE
-                | codes::POP_MESSAGE
-                | codes::ACK_MESSAGE
-                | codes::CHANGE_MESSAGE_INVISIBLETIME
-                | codes::CONSUMER_SEND_MSG_BACK
-                | codes::LOCK_BATCH_MQ
-                | codes::UNLOCK_BATCH_MQ,
-            ) => both(&[Sub]),
-            Method("get_offset" | "query_offset")
-            | Code(
-                codes::QUERY_CONSUMER_OFFSET
-                | codes::GET_CONSUMER_LIST_BY_GROUP
-                | codes::SEARCH_OFFSET_BY_TIMESTAMP
-                | codes::GET_MAX_OFFSET
-                | codes::GET_MIN_OFFSET
-                | codes::GET_EARLIEST_MSG_STORETIME,
-            ) => both(&[Sub, Get]),
-            Method("update_offset") | Code(codes::UPDATE_CONSUMER_OFFSET) => both(&[Sub, Update]),
+            "query_assignment"
+            | "receive_message"
+            | "pull_message"
+            | "ack_message"
+            | "change_invisible_duration"
+            | "forward_message_to_dead_letter_queue"
+            | "sync_lite_subscription" => both(&[Sub]),
+            "get_offset" | "query_offset" => both(&[Sub, Get]),
+            "update_offset" => both(&[Sub, Update]),
 
             // These show messages.
-            Method("peek_messages" | "find_messages" | "message_history")
-            | Code(codes::QUERY_MESSAGE | codes::VIEW_MESSAGE_BY_ID) => both(&[Sub, Get]),
+            "peek_messages" | "find_messages" | "message_history" => both(&[Sub, Get]),
             // Gives one to whatever client it names.
-            Code(codes::CONSUME_MESSAGE_DIRECTLY) => {
-                Need { cluster: &[Update], ..both(&[Sub, Get]) }
-            }
+            "consume_directly" => Need { cluster: &[Update], ..both(&[Sub, Get]) },
 
-            Method("create_topic") | Code(codes::UPDATE_AND_CREATE_TOPIC) => topic(&[Create]),
-            Method("update_topic") => topic(&[Update]),
-            Method("delete_topic") | Code(codes::DELETE_TOPIC_IN_BROKER) => topic(&[Delete]),
-            Method("create_group") | Code(codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP) => {
-                group(&[Create])
-            }
-            Method("update_group" | "redrive_dead_letters" | "purge_dead_letters") => {
-                group(&[Update])
-            }
-            Method("delete_group") | Code(codes::DELETE_SUBSCRIPTION_GROUP) => group(&[Delete]),
-            Method("reset_offset") | Code(codes::INVOKE_BROKER_TO_RESET_OFFSET) => both(&[Update]),
+            "create_topic" => topic(&[Create]),
+            "update_topic" => topic(&[Update]),
+            "delete_topic" => topic(&[Delete]),
+            "create_group" => group(&[Create]),
+            "update_group" | "redrive_dead_letters" | "purge_dead_letters" => group(&[Update]),
+            "delete_group" => group(&[Delete]),
+            "reset_offset" => both(&[Update]),
 
-            Method(
-                "describe_topic" | "list_lite_topics" | "list_transactions" | "describe_group",
-            )
-            | Code(
-                codes::GET_TOPIC_CONFIG
-                | codes::GET_TOPIC_STATS_INFO
-                | codes::QUERY_TOPIC_CONSUME_BY_WHO
-                | codes::GET_SUBSCRIPTION_GROUP_CONFIG
-                | codes::GET_CONSUME_STATS
-                | codes::QUERY_TOPICS_BY_CONSUMER
-                | codes::GET_CONSUMER_CONNECTION_LIST,
-            ) => both(&[Get]),
-            Method("list_topics" | "list_groups" | "list_dead_letters")
-            | Code(
-                codes::GET_ALL_TOPIC_CONFIG
-                | codes::GET_SYSTEM_TOPIC_LIST_FROM_BROKER
-                | codes::GET_ALL_SUBSCRIPTION_GROUP_CONFIG,
-            ) => cluster(&[List, Get]),
-            Method("cluster_status" | "list_settings")
-            | Code(
-                codes::GET_PRODUCER_CONNECTION_LIST
-                | codes::GET_ALL_PRODUCER_INFO
-                | codes::GET_BROKER_RUNTIME_INFO
-                | codes::GET_BROKER_CONFIG
-                | codes::VIEW_BROKER_STATS_DATA
-                | codes::GET_BROKER_CONSUME_STATS
-                // Asks whatever client it names.
-                | codes::GET_CONSUMER_RUNNING_INFO,
-            ) => cluster(&[Get]),
-            Method(
-                "transfer_leader"
-                | "add_node"
-                | "remove_node"
-                | "trigger_snapshot"
-                | "change_setting"
-                | "drain_broker_group",
-            )
-            | Code(codes::SET_MESSAGE_REQUEST_MODE) => cluster(&[Update]),
+            "describe_topic" | "list_lite_topics" | "list_transactions" | "describe_group" => {
+                both(&[Get])
+            }
+            "list_topics" | "list_groups" | "list_dead_letters" => cluster(&[List, Get]),
+            "cluster_status" | "list_settings" => cluster(&[Get]),
+            "transfer_leader" | "add_node" | "remove_node" | "trigger_snapshot"
+            | "change_setting" | "drain_broker_group" => cluster(&[Update]),
 
-            Method(
-                "create_user" | "update_user" | "delete_user" | "list_users" | "update_policies",
-            )
-            | Code(codes::AUTH_CREATE_USER..=codes::AUTH_LIST_ACL) => SUPER_USER,
-            // These show everything, the secret keys of all users too.
-            Method("begin_backup" | "read_backup_file" | "read_backup_log" | "note_backup") => {
+            "create_user" | "update_user" | "delete_user" | "list_users" | "update_policies" => {
                 SUPER_USER
             }
+            // These show everything, the secret keys of all users too.
+            "begin_backup" | "read_backup_file" | "read_backup_log" | "note_backup" => SUPER_USER,
 
-            Method(_) | Code(_) => return None,
+            _ => return None,
         })
     }
 
