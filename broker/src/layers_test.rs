@@ -16,11 +16,15 @@ fn files(directory: &Path) -> Vec<PathBuf> {
     paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
-/// The modules that some code names with `crate::`, without its tests and comments.
+/// The lines of a file, without its tests and comments.
+fn code(source: &str) -> impl Iterator<Item = &str> {
+    let lines = source.split("mod tests {").next().unwrap_or_default().lines();
+    lines.filter(|line| !line.trim_start().starts_with("//"))
+}
+
+/// The modules that some code names with `crate::`.
 fn used(source: &str) -> impl Iterator<Item = &str> {
-    let code = source.split("mod tests {").next().unwrap_or_default().lines();
-    let code = code.filter(|line| !line.trim_start().starts_with("//"));
-    let names = code.flat_map(|line| line.split("crate::").skip(1));
+    let names = code(source).flat_map(|line| line.split("crate::").skip(1));
     names.filter_map(|name| name.split(|c: char| !c.is_alphanumeric() && c != '_').next())
 }
 
@@ -41,4 +45,31 @@ fn modules_use_only_what_is_below_them() {
         wrong.extend(above.map(|it| format!("{name} uses {it}")));
     }
     assert!(wrong.is_empty(), "these are not below:\n{}", wrong.join("\n"));
+}
+
+#[test]
+fn only_protocols_name_the_wire_types_of_clients() {
+    // The protocols, and what puts a node together.
+    const MAY: [&str; 5] = ["grpc", "remoting", "broker", "simulation", "fuzzing"];
+    // No wire types: a property of RaftMQ's own, and how queues are spread over broker names. The leader chooses queues by them.
+    const SHARED: [&str; 2] = [
+        "use raftmq_proto::remoting::properties::COPY_OF;",
+        "use raftmq_proto::remoting::route::ClientQueue;",
+    ];
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let mut wrong = Vec::new();
+    for path in files(&root) {
+        let name = path.strip_prefix(&root).unwrap().to_str().unwrap();
+        let module = name.split(['/', '.']).next().unwrap();
+        if MAY.contains(&module) || module.ends_with("_test") {
+            continue;
+        }
+        let source = fs::read_to_string(&path).unwrap();
+        for line in code(&source).filter(|line| !SHARED.contains(line)) {
+            if line.contains("raftmq_proto::v2") || line.contains("raftmq_proto::remoting") {
+                wrong.push(format!("{name}: {line}"));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "these belong into grpc/ or remoting/:\n{}", wrong.join("\n"));
 }
