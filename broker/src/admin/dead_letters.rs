@@ -155,7 +155,7 @@ fn origin(node: &Node, found: &Found, lite: Option<&LiteQueues>) -> Option<(u32,
         return Some((topic_id, *lite.get(&topic_id)?.get(name)?));
     }
     let priority = topic.is_by_priority().then_some(found.priority);
-    Some((topic.record.id, produce::queue(&topic.record, found.group_hash, priority)))
+    Some((topic.record.id, produce::queue(&topic.record, found.message_group_hash, priority)))
 }
 
 /// Queue ids of lite topics: by topic id and name.
@@ -197,7 +197,7 @@ struct Found {
     /// The topic it was sent to.
     origin: String,
     /// Of its message group, 0 without one.
-    group_hash: u64,
+    message_group_hash: u64,
     priority: u32,
     lite_topic: Option<String>,
 }
@@ -258,7 +258,7 @@ fn wanted(
     Ok(Some(Found {
         offset,
         origin: message.topic,
-        group_hash: entry.group_hash,
+        message_group_hash: entry.message_group_hash,
         priority: message.priority.unwrap_or(0),
         lite_topic: message.lite_topic,
     }))

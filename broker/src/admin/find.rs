@@ -295,7 +295,7 @@ impl<'a> Search<'a> {
             queue_id: Some(queue_id),
             offset: Some(offset),
             since_ms: entry.stored_ms,
-            groups: self.groups(queue_id, offset, entry.group_hash),
+            groups: self.groups(queue_id, offset, entry.message_group_hash),
             copies: copies.iter().map(|copy| self.place(copy)).collect(),
             ..Default::default()
         }))
@@ -332,7 +332,7 @@ impl<'a> Search<'a> {
 
     /// How far each group that consumes from this topic is with a message. Reads the tables with the state locked,
     /// group by group: a message that is handed out in between would be found neither in the tables nor in memory.
-    fn groups(&self, queue_id: u32, offset: u64, group_hash: u64) -> Vec<wire::GroupState> {
+    fn groups(&self, queue_id: u32, offset: u64, message_group_hash: u64) -> Vec<wire::GroupState> {
         let (state, store) = (&self.node.state, self.node.raft.store());
         let consumed = Vec::from_iter(state.read().consumptions.ids_of_topic(self.id()));
         state.find_all(&consumed, |state, ids| {
@@ -340,7 +340,8 @@ impl<'a> Search<'a> {
             let progress = state.consumptions.get(ids)?.progress(queue_id)?;
             let is_behind = || {
                 progress.behind_count > 0
-                    && state::held_behind(store, *ids, queue_id, group_hash, offset, 1) == [offset]
+                    && state::held_behind(store, *ids, queue_id, message_group_hash, offset, 1)
+                        == [offset]
             };
             let mut told = wire::GroupState { group, ..Default::default() };
             match progress.inflight.get(&offset) {

@@ -123,7 +123,7 @@ impl Call for GiveBack {
             messages: vec![NewMessage {
                 queue_id: 0,
                 tag_hash: entry.tag_hash,
-                group_hash: entry.group_hash,
+                message_group_hash: entry.message_group_hash,
                 key_hashes,
                 release,
                 message_id,

@@ -509,7 +509,7 @@ impl Taker<'_> {
                 }
                 Err(error) => unreadable(&error, grant.offset),
             };
-            unread.push((self.receipt(grant), entry.group_hash));
+            unread.push((self.receipt(grant), entry.message_group_hash));
             if matches!(refusal, Refusal::Unavailable(_)) {
                 postponed.push(self.receipt(grant));
                 unavailable = Some(refusal);
@@ -577,11 +577,12 @@ impl Taker<'_> {
         messages.retain(|message| {
             let Some(receipt) = handle::decode(&message.receipt_handle) else { return true };
             let place = (receipt.queue_id, receipt.offset);
-            let group_hash = entries.get(&place).map_or(0, |entry| entry.group_hash);
+            let message_group_hash =
+                entries.get(&place).map_or(0, |entry| entry.message_group_hash);
             let comes_after = |(before, hash): &(wire::Receipt, u64)| {
-                (before.queue_id, *hash) == (place.0, group_hash) && before.offset < place.1
+                (before.queue_id, *hash) == (place.0, message_group_hash) && before.offset < place.1
             };
-            let stays = group_hash == 0 || !unread.iter().any(comes_after);
+            let stays = message_group_hash == 0 || !unread.iter().any(comes_after);
             if !stays {
                 postponed.push(receipt);
             }
@@ -732,12 +733,13 @@ pub(super) mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn what_follows_an_unreadable_message_in_its_group_is_not_handed_out() {
         let (node, raft, _directory) = assemble_alone().await;
-        let message = |message_id: &'static str, group_hash, record: &'static [u8]| NewMessage {
-            group_hash,
-            message_id: message_id.into(),
-            record: record.into(),
-            ..NewMessage::default()
-        };
+        let message =
+            |message_id: &'static str, message_group_hash, record: &'static [u8]| NewMessage {
+                message_group_hash,
+                message_id: message_id.into(),
+                record: record.into(),
+                ..NewMessage::default()
+            };
         // No message is encoded so.
         let messages = vec![
             message("unreadable", 7, b"\xff"),
@@ -835,9 +837,9 @@ pub(super) mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_checkout_ends_although_its_consumer_has_gone() {
         let (node, raft, _directory) = assemble_alone().await;
-        let message = |group_hash: u64| NewMessage {
-            group_hash,
-            message_id: group_hash.to_string().into(),
+        let message = |message_group_hash: u64| NewMessage {
+            message_group_hash,
+            message_id: message_group_hash.to_string().into(),
             ..NewMessage::default()
         };
         fill(&node, true, (1..4).map(message).collect()).await;

@@ -21,7 +21,7 @@ use crate::consume::Pulled;
 use crate::consume::Receive;
 use crate::lanes::Filter;
 use crate::state::RENEWAL_MS;
-use crate::state::command::group_hash;
+use crate::state::command::message_group_hash;
 
 /// Most messages of one answer; a larger wish gets this many.
 const MESSAGES_MAX: i32 = 32;
@@ -52,7 +52,7 @@ pub(super) fn receive(
         wait: polling_time(request, caller)?,
         invisible,
         renew: request.auto_renew,
-        attempt_hash: group_hash(request.attempt_id.as_deref()),
+        attempt_hash: message_group_hash(request.attempt_id.as_deref()),
         // The push consumers for Go and C#.
         one_per_message_group: request.auto_renew && matches!(&*caller.language, "GO" | "DOTNET"),
     })

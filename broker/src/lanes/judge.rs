@@ -144,7 +144,7 @@ mod tests {
         offset: 0,
         length: 0,
         tag_hash: 0,
-        group_hash: 0,
+        message_group_hash: 0,
         stored_ms: 0,
         dead_letter: false,
         requeued_index: None,

@@ -88,14 +88,14 @@ impl Known {
                     known.entries.insert((queue_id, offset), entry);
                     entry.is_some_and(|entry| is_enough(&entry, wanted_max))
                 }
-                Unread::Behind(queue_id, group_hash, offset) => {
+                Unread::Behind(queue_id, message_group_hash, offset) => {
                     let behind =
-                        state::held_behind(store, ids, queue_id, group_hash, offset, count);
+                        state::held_behind(store, ids, queue_id, message_group_hash, offset, count);
                     for offset in &behind {
                         let entry = state::index_entry(store, ids.1, queue_id, *offset);
                         known.entries.insert((queue_id, *offset), entry);
                     }
-                    known.behind.insert((queue_id, group_hash, offset), behind);
+                    known.behind.insert((queue_id, message_group_hash, offset), behind);
                     false
                 }
                 Unread::New(queue_id, mut offsets, last_count) => {
@@ -187,11 +187,11 @@ impl<'a> IndexView<'a> {
         self,
         unread: &mut Vec<Unread>,
         (queue_id, offset): (u32, u64),
-        group_hash: u64,
+        message_group_hash: u64,
     ) -> Option<&'a [u64]> {
-        let behind = self.known.behind.get(&(queue_id, group_hash, offset));
+        let behind = self.known.behind.get(&(queue_id, message_group_hash, offset));
         if behind.is_none() {
-            unread.push(Unread::Behind(queue_id, group_hash, offset));
+            unread.push(Unread::Behind(queue_id, message_group_hash, offset));
         }
         behind.map(Vec::as_slice)
     }

@@ -537,7 +537,7 @@ mod tests {
         node.until_leading().await;
         let message = |id: u32| NewMessage {
             queue_id: id % 2,
-            group_hash: u64::from(id % 2 + 1),
+            message_group_hash: u64::from(id % 2 + 1),
             message_id: id.to_string().into(),
             ..NewMessage::default()
         };

@@ -394,7 +394,7 @@ fn select_of(state: &State, request: &Request<'_>, part: Part, selection: &mut S
             break;
         };
         part.taken.push(offset);
-        part.taken_groups.push(entry.group_hash);
+        part.taken_groups.push(entry.message_group_hash);
         selection.add(queue_id, offset, entry);
     }
     let is_read = part.next_offset > new.start;

@@ -171,14 +171,14 @@ impl View<'_> {
         selection: &Selection,
         queue_id: u32,
         offset: u64,
-        group_hash: u64,
+        message_group_hash: u64,
     ) -> bool {
-        if !self.request.fifo || group_hash == 0 {
+        if !self.request.fifo || message_group_hash == 0 {
             return true;
         }
         let progress = self.consumption.progress(queue_id);
         progress.is_none_or(|progress| {
-            let mut before = progress.before_in_message_group(group_hash, offset);
+            let mut before = progress.before_in_message_group(message_group_hash, offset);
             let together = !self.request.one_per_message_group;
             before.all(|before| together && selection.entries.contains_key(&(queue_id, before)))
         })
@@ -425,7 +425,8 @@ impl Reservations {
             let Some(delivery) = view.consumption.delivery(*queue_id, *offset) else { continue };
             // All of them are read at once, also those whose turn has not come.
             let entry = view.index.entry(&mut selection.unread, *queue_id, *offset);
-            let its_turn = view.is_its_turn(selection, *queue_id, *offset, delivery.group_hash());
+            let its_turn =
+                view.is_its_turn(selection, *queue_id, *offset, delivery.message_group_hash());
             if let Some(entry) = entry.flatten().filter(|_| its_turn) {
                 selection.add_reread(*queue_id, *offset, entry);
             }
@@ -529,21 +530,25 @@ impl Reservations {
         view: &View<'_>,
         queue_id: u32,
         offset: u64,
-        group_hash: u64,
+        message_group_hash: u64,
         selection: &mut Selection,
     ) {
         let Some(progress) = view.consumption.progress(queue_id) else { return };
-        let Some(offsets) = progress.message_groups.get(&group_hash) else { return };
+        let Some(offsets) = progress.message_groups.get(&message_group_hash) else { return };
         if view.request.one_per_message_group || selection.is_full(view.request) {
             return;
         }
         let behind = match progress.behind_count {
             0 => Some(&[][..]),
-            _ => view.index.held_behind(&mut selection.unread, (queue_id, offset), group_hash),
+            _ => view.index.held_behind(
+                &mut selection.unread,
+                (queue_id, offset),
+                message_group_hash,
+            ),
         };
         if behind.is_none_or(|behind| !behind.is_empty()) {
             // Some may have to stay behind: nothing new of this message group may overtake them.
-            selection.blocked.insert((queue_id, group_hash));
+            selection.blocked.insert((queue_id, message_group_hash));
         }
         let behind = behind.into_iter().flatten();
         let followers = offsets.range(offset + 1..).chain(behind).copied();
@@ -617,9 +622,10 @@ impl Reservations {
                 Some(Wanted::Here)
                     if !reserved && !selection.entries.contains_key(&(queue_id, offset)) =>
                 {
-                    let group_hash = if view.request.fifo { entry.group_hash } else { 0 };
+                    let message_group_hash =
+                        if view.request.fifo { entry.message_group_hash } else { 0 };
                     selection.add_again(queue_id, offset, entry);
-                    self.select_followers(view, queue_id, offset, group_hash, selection);
+                    self.select_followers(view, queue_id, offset, message_group_hash, selection);
                 }
                 // It was held back for a filter that is gone.
                 Some(Wanted::Nowhere) if !reserved => {
@@ -704,26 +710,27 @@ impl Reservations {
             if wanted == Wanted::Nowhere {
                 continue;
             }
-            let group_hash = if request.fifo { entry.group_hash } else { 0 };
-            let its_turn = !selection.blocked.contains(&(id, group_hash))
-                && view.is_its_turn(selection, id, offset, group_hash);
+            let message_group_hash = if request.fifo { entry.message_group_hash } else { 0 };
+            let its_turn = !selection.blocked.contains(&(id, message_group_hash))
+                && view.is_its_turn(selection, id, offset, message_group_hash);
             if its_turn && wanted == Wanted::Here {
                 room.handed_out += 1;
                 room.own += 1;
                 part.taken.push(offset);
                 if request.fifo {
-                    part.taken_groups.push(group_hash);
+                    part.taken_groups.push(message_group_hash);
                 }
                 selection.add(id, offset, entry);
-                if request.one_per_message_group && group_hash != 0 {
-                    selection.blocked.insert((id, group_hash));
+                if request.one_per_message_group && message_group_hash != 0 {
+                    selection.blocked.insert((id, message_group_hash));
                 }
             } else {
-                let is_first = group_hash == 0 || selection.blocked.insert((id, group_hash));
+                let is_first =
+                    message_group_hash == 0 || selection.blocked.insert((id, message_group_hash));
                 room.held_back += usize::from(is_first);
                 part.held.push(offset);
                 if request.fifo {
-                    part.held_groups.push(group_hash);
+                    part.held_groups.push(message_group_hash);
                 }
             }
         }

@@ -221,7 +221,7 @@ impl History {
             track.cursor = Some(part.next_offset);
             if (part.from_offset..part.next_offset).contains(&offset) {
                 let (kind, delivery) = if part.held.contains(&offset) {
-                    (Kind::HeldBack, Some(Delivery::HeldBack { group_hash: 0 }))
+                    (Kind::HeldBack, Some(Delivery::HeldBack { message_group_hash: 0 }))
                 } else if part.taken.contains(&offset) {
                     (Kind::HandedOut, Some(handover.first(0).into()))
                 } else {
@@ -438,7 +438,7 @@ mod tests {
             offset: 0,
             length: 1,
             tag_hash: 0,
-            group_hash: 0,
+            message_group_hash: 0,
             stored_ms: 0,
             dead_letter: false,
             requeued_index: None,

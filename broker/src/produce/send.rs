@@ -247,7 +247,7 @@ async fn choose_queues(
         let key = record.keys.iter().find(|key| topic.compacted && !key.is_empty());
         // The messages of a lite topic have an order, too, and those with one key of a compacted topic.
         let order = key.or(record.message_group.as_ref()).or(record.lite_topic.as_ref());
-        let group_hash = command::group_hash(order.map(String::as_str));
+        let message_group_hash = command::message_group_hash(order.map(String::as_str));
         let lite_id = record.lite_topic.as_ref().and_then(|name| lite_ids.get(name));
         // The offsets of consumer groups are copied queue by queue.
         let is_copy = !topic.compacted && record.properties.contains_key(COPY_OF);
@@ -255,13 +255,13 @@ async fn choose_queues(
             queue_id: match (lite_id, send.queue_id) {
                 (Some(queue_id), _) => *queue_id,
                 // Where messages have an order, those of gRPC producers are in the queue of the message group.
-                (None, Some(queue_id)) if !is_ordered || group_hash == 0 || is_copy => {
+                (None, Some(queue_id)) if !is_ordered || message_group_hash == 0 || is_copy => {
                     ClientQueue::of(queue_id).number_within(topic.queue_count)
                 }
-                (None, _) => queue(topic, group_hash, record.priority),
+                (None, _) => queue(topic, message_group_hash, record.priority),
             },
             tag_hash: command::tag_hash(record.tag.as_deref()),
-            group_hash,
+            message_group_hash,
             key_hashes: command::key_hashes(&record.keys),
             release: match key {
                 Some(key) => Release::Newest {
@@ -295,14 +295,20 @@ fn release(node: &Node, record: &Record, now_ms: u64) -> Release {
 
 /// The queue of a message: that of its message group, whatever the client's language makes of it; that
 /// of its priority, of which the highest queue is the first to be read; or any.
-pub(crate) fn queue(topic: &wire::TopicRecord, group_hash: u64, priority: Option<u32>) -> u32 {
-    let with_groups = match topic.message_group_queue_count {
+pub(crate) fn queue(
+    topic: &wire::TopicRecord,
+    message_group_hash: u64,
+    priority: Option<u32>,
+) -> u32 {
+    let with_message_groups = match topic.message_group_queue_count {
         0 => topic.queue_count,
         first => first,
     };
     match priority {
         Some(priority) => priority.min(topic.queue_count - 1),
-        None if group_hash != 0 => (group_hash % u64::from(with_groups)) as u32,
+        None if message_group_hash != 0 => {
+            (message_group_hash % u64::from(with_message_groups)) as u32
+        }
         None => NEXT_QUEUE.fetch_add(1, Ordering::Relaxed) % topic.queue_count,
     }
 }

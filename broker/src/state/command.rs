@@ -136,8 +136,8 @@ pub struct NewMessage {
     pub queue_id: u32,
     /// See [`tag_hash`].
     pub tag_hash: u64,
-    /// See [`group_hash`].
-    pub group_hash: u64,
+    /// See [`message_group_hash`].
+    pub message_group_hash: u64,
     /// See [`key_hashes`].
     pub key_hashes: Vec<u64>,
     /// When consumers may see it.
@@ -162,7 +162,7 @@ pub enum Release {
     OnCommit(u64),
     /// At once, in place of the older message with its key. Only for compacted topics.
     Newest {
-        /// See [`second_key_hash`]. The first one is the `group_hash` of the message.
+        /// See [`second_key_hash`]. The first one is the `message_group_hash` of the message.
         key_hash: u64,
         /// The key is forgotten some time later.
         deletes: bool,
@@ -188,10 +188,10 @@ pub struct Carried {
 }
 
 /// Hash of a message group, which decides the queue; 0 stands for none.
-pub fn group_hash(group: Option<&str>) -> u64 {
-    match group {
+pub fn message_group_hash(name: Option<&str>) -> u64 {
+    match name {
         None | Some("") => 0,
-        Some(group) => xxhash_rust::xxh3::xxh3_64(group.as_bytes()).max(1),
+        Some(name) => xxhash_rust::xxh3::xxh3_64(name.as_bytes()).max(1),
     }
 }
 
@@ -358,7 +358,7 @@ fn encode_send(send: &Send) -> Bytes {
         bytes.put_u32_le(message.queue_id);
         bytes.put_u32_le(message.record.len() as u32);
         bytes.put_u64_le(message.tag_hash);
-        bytes.put_u64_le(message.group_hash);
+        bytes.put_u64_le(message.message_group_hash);
         let (release, time_ms) = match message.release {
             Release::AtOnce => (0, 0),
             Release::At(due_ms) => (1, due_ms),
@@ -544,7 +544,7 @@ fn decode_send(body: Bytes, offset: usize) -> Result<Send, DecodeError> {
         let queue_id = rest.get_u32_le();
         let record_length = rest.get_u32_le() as usize;
         let tag_hash = rest.get_u64_le();
-        let group_hash = rest.get_u64_le();
+        let message_group_hash = rest.get_u64_le();
         let time_ms = rest.get_u64_le();
         let id_length = rest.get_u16_le() as usize;
         let release = match rest.get_u8() {
@@ -565,7 +565,7 @@ fn decode_send(body: Bytes, offset: usize) -> Result<Send, DecodeError> {
         messages.push(NewMessage {
             queue_id,
             tag_hash,
-            group_hash,
+            message_group_hash,
             key_hashes,
             release,
             message_id,
@@ -614,7 +614,7 @@ mod tests {
         NewMessage {
             queue_id,
             tag_hash: 5,
-            group_hash: 6,
+            message_group_hash: 6,
             key_hashes: vec![8; queue_id as usize],
             release: Release::At(7),
             message_id: Bytes::copy_from_slice(id.as_bytes()),

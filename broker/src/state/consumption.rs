@@ -144,9 +144,9 @@ impl Progress {
     }
 
     /// Whether a message of this message group is held back.
-    pub(crate) fn holds_back(&self, group_hash: u64) -> bool {
+    pub(crate) fn holds_back(&self, message_group_hash: u64) -> bool {
         // What was handed out comes before what is held back.
-        let last = self.message_groups.get(&group_hash).and_then(BTreeSet::last);
+        let last = self.message_groups.get(&message_group_hash).and_then(BTreeSet::last);
         last.and_then(|last| self.inflight.get(last)).is_some_and(Delivery::is_held_back)
     }
 
@@ -165,29 +165,31 @@ impl Progress {
     /// Offsets before `offset` that are not consumed, of its message group.
     pub(crate) fn before_in_message_group(
         &self,
-        group_hash: u64,
+        message_group_hash: u64,
         offset: u64,
     ) -> impl Iterator<Item = u64> + '_ {
-        let group = self.message_groups.get(&group_hash).filter(|_| group_hash != 0);
-        group.into_iter().flat_map(move |offsets| offsets.range(..offset).copied())
+        let message_group =
+            self.message_groups.get(&message_group_hash).filter(|_| message_group_hash != 0);
+        message_group.into_iter().flat_map(move |offsets| offsets.range(..offset).copied())
     }
 
     /// Offsets after `offset` that are out or held back, of its message group.
     fn after_in_message_group(
         &self,
-        group_hash: u64,
+        message_group_hash: u64,
         offset: u64,
     ) -> impl Iterator<Item = u64> + '_ {
-        let group = self.message_groups.get(&group_hash).filter(|_| group_hash != 0);
-        group.into_iter().flat_map(move |offsets| offsets.range(offset + 1..).copied())
+        let message_group =
+            self.message_groups.get(&message_group_hash).filter(|_| message_group_hash != 0);
+        message_group.into_iter().flat_map(move |offsets| offsets.range(offset + 1..).copied())
     }
 
     /// Adds a delivery, also to its message group. None may be in flight at this offset.
     fn put(&mut self, offset: u64, delivery: Delivery) {
         self.held_back_count += usize::from(delivery.is_held_back());
         self.retried_count += usize::from(delivery.attempt() > 1);
-        if delivery.group_hash() != 0 {
-            self.message_groups.entry(delivery.group_hash()).or_default().insert(offset);
+        if delivery.message_group_hash() != 0 {
+            self.message_groups.entry(delivery.message_group_hash()).or_default().insert(offset);
         }
         if let Some(record) = delivery.out() {
             let own = self.out_until.entry(record.filter_hash).or_default();
@@ -205,10 +207,10 @@ impl Progress {
             let place = (record.visible_at_ms, offset);
             remove_place(&mut self.out_until, &record.filter_hash, place);
         }
-        if let Some(offsets) = self.message_groups.get_mut(&delivery.group_hash()) {
+        if let Some(offsets) = self.message_groups.get_mut(&delivery.message_group_hash()) {
             offsets.remove(&offset);
             if offsets.is_empty() {
-                self.message_groups.remove(&delivery.group_hash());
+                self.message_groups.remove(&delivery.message_group_hash());
             }
         }
         Some(delivery)
@@ -405,11 +407,12 @@ impl Consumption {
                 self.attempts.entry(record.attempt_hash).or_default().insert((queue_id, offset));
             }
         }
-        let (is_held_back, group_hash) = (delivery.is_held_back(), delivery.group_hash());
+        let (is_held_back, message_group_hash) =
+            (delivery.is_held_back(), delivery.message_group_hash());
         let progress = self.queue(queue_id);
         progress.put(offset, delivery);
-        let first = progress.before_in_message_group(group_hash, offset).next().is_none();
-        let after = progress.after_in_message_group(group_hash, offset).next();
+        let first = progress.before_in_message_group(message_group_hash, offset).next().is_none();
+        let after = progress.after_in_message_group(message_group_hash, offset).next();
         if is_held_back && first {
             self.ready.insert((queue_id, offset));
         }
@@ -423,10 +426,10 @@ impl Consumption {
     fn remove(&mut self, queue_id: u32, offset: u64) -> Option<(Delivery, Option<u64>)> {
         let progress = self.progress_mut(queue_id)?;
         let delivery = progress.take(offset)?;
-        let group = progress.message_groups.get(&delivery.group_hash());
+        let message_group = progress.message_groups.get(&delivery.message_group_hash());
         let is_held_back =
             |offset: &u64| progress.inflight.get(offset).is_some_and(Delivery::is_held_back);
-        let next = group.and_then(|offsets| offsets.first().copied()).filter(is_held_back);
+        let next = message_group.and_then(|offsets| offsets.first().copied()).filter(is_held_back);
         self.unlink(queue_id, offset, &delivery);
         if let Some(next) = next {
             self.ready.insert((queue_id, next));
@@ -806,12 +809,17 @@ fn forget_client(
 mod tests {
     use super::*;
 
-    fn record(attempt: u32, group_hash: u64) -> wire::InflightRecord {
-        wire::InflightRecord { attempt, group_hash, visible_at_ms: 10, ..Default::default() }
+    fn record(attempt: u32, message_group_hash: u64) -> wire::InflightRecord {
+        wire::InflightRecord {
+            attempt,
+            group_hash: message_group_hash,
+            visible_at_ms: 10,
+            ..Default::default()
+        }
     }
 
-    fn delivery(attempt: u32, group_hash: u64) -> Delivery {
-        record(attempt, group_hash).into()
+    fn delivery(attempt: u32, message_group_hash: u64) -> Delivery {
+        record(attempt, message_group_hash).into()
     }
 
     #[test]

@@ -12,8 +12,8 @@ use raftmq_proto::raftmq as wire;
 pub(crate) enum Delivery {
     /// It was never handed out. There may be hundreds of thousands of these in a queue.
     HeldBack {
-        /// See [`IndexEntry::group_hash`](super::IndexEntry::group_hash).
-        group_hash: u64,
+        /// See [`IndexEntry::message_group_hash`](super::IndexEntry::message_group_hash).
+        message_group_hash: u64,
     },
     /// It was handed out and not acknowledged.
     Out(Box<wire::InflightRecord>),
@@ -36,14 +36,14 @@ impl Handover<'_> {
     }
 
     /// The first delivery of a message.
-    pub(crate) fn first(&self, group_hash: u64) -> wire::InflightRecord {
+    pub(crate) fn first(&self, message_group_hash: u64) -> wire::InflightRecord {
         wire::InflightRecord {
             attempt: 1,
             visible_at_ms: self.command.visible_at_ms,
             nonce: self.nonce,
             delivered_ms: self.time_ms,
             renew_client_id: self.command.renew_client_id.clone(),
-            group_hash,
+            group_hash: message_group_hash,
             attempt_hash: self.command.attempt_hash,
             changed_from: 0,
             suspended: false,
@@ -54,7 +54,7 @@ impl Handover<'_> {
 
     /// The next delivery of a message whose time ran out, or the first of one that was held back.
     pub(crate) fn again(&self, delivery: &Delivery) -> Option<wire::InflightRecord> {
-        let first = self.first(delivery.group_hash());
+        let first = self.first(delivery.message_group_hash());
         match delivery {
             _ if !delivery.is_free(self.time_ms) => None,
             Delivery::HeldBack { .. } => Some(first),
@@ -89,9 +89,9 @@ impl Delivery {
         self.out().map_or(0, |record| record.attempt)
     }
 
-    pub(crate) fn group_hash(&self) -> u64 {
+    pub(crate) fn message_group_hash(&self) -> u64 {
         match self {
-            Self::HeldBack { group_hash } => *group_hash,
+            Self::HeldBack { message_group_hash } => *message_group_hash,
             Self::Out(record) => record.group_hash,
         }
     }
@@ -112,8 +112,8 @@ impl Delivery {
     /// As it lies in the tables.
     pub(crate) fn record(&self) -> wire::InflightRecord {
         match self {
-            Self::HeldBack { group_hash } => {
-                wire::InflightRecord { group_hash: *group_hash, ..Default::default() }
+            Self::HeldBack { message_group_hash } => {
+                wire::InflightRecord { group_hash: *message_group_hash, ..Default::default() }
             }
             Self::Out(record) => (**record).clone(),
         }
@@ -208,7 +208,7 @@ impl Delivery {
 impl From<wire::InflightRecord> for Delivery {
     fn from(record: wire::InflightRecord) -> Self {
         match record.attempt {
-            0 => Self::HeldBack { group_hash: record.group_hash },
+            0 => Self::HeldBack { message_group_hash: record.group_hash },
             _ => Self::Out(Box::new(record)),
         }
     }

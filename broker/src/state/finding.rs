@@ -70,7 +70,7 @@ pub(crate) fn by_key(
 
 /// Queue id and offset of the message that a compacted topic has of a key.
 pub(crate) fn newest(store: &StateStore, topic_id: u32, key: &str) -> Option<(u32, u64)> {
-    let key_hashes = [command::group_hash(Some(key)), command::second_key_hash(key)];
+    let key_hashes = [command::message_group_hash(Some(key)), command::second_key_hash(key)];
     let timer = store.get(&keys::newest_key(topic_id, key_hashes))?;
     let (record, _) = super::timer(store, &keys::timer_at(&timer, 0))?;
     Some((record.queue_id, record.newest?.queue_offset))

@@ -82,8 +82,8 @@ pub struct IndexEntry {
     pub length: u32,
     /// See [`crate::state::command::tag_hash`].
     pub tag_hash: u64,
-    /// See [`crate::state::command::group_hash`].
-    pub group_hash: u64,
+    /// See [`crate::state::command::message_group_hash`].
+    pub message_group_hash: u64,
     /// Leader's time when it came into its queue.
     pub stored_ms: u64,
     /// Whether this is the index entry of a dead letter: its record names its original topic.
@@ -94,7 +94,7 @@ pub struct IndexEntry {
 }
 
 const DEAD_LETTER: u32 = 1;
-const HAS_GROUP: u32 = 2;
+const HAS_MESSAGE_GROUP: u32 = 2;
 const HAS_ENQUEUED_INDEX: u32 = 4;
 
 impl IndexEntry {
@@ -113,8 +113,8 @@ impl IndexEntry {
         if self.dead_letter {
             flags |= DEAD_LETTER;
         }
-        if self.group_hash != 0 {
-            flags |= HAS_GROUP;
+        if self.message_group_hash != 0 {
+            flags |= HAS_MESSAGE_GROUP;
         }
         if self.requeued_index.is_some() {
             flags |= HAS_ENQUEUED_INDEX;
@@ -126,8 +126,8 @@ impl IndexEntry {
         bytes.extend_from_slice(&self.tag_hash.to_be_bytes());
         bytes.extend_from_slice(&self.stored_ms.to_be_bytes());
         bytes.extend_from_slice(&flags.to_be_bytes());
-        if self.group_hash != 0 {
-            bytes.extend_from_slice(&self.group_hash.to_be_bytes());
+        if self.message_group_hash != 0 {
+            bytes.extend_from_slice(&self.message_group_hash.to_be_bytes());
         }
         if let Some(index) = self.requeued_index {
             bytes.extend_from_slice(&index.to_be_bytes());
@@ -137,8 +137,8 @@ impl IndexEntry {
 
     pub(super) fn decode(bytes: &[u8]) -> Self {
         let flags = u32_at(bytes, 32);
-        let has_group = flags & HAS_GROUP != 0;
-        let placed_at = if has_group { 44 } else { 36 };
+        let has_message_group = flags & HAS_MESSAGE_GROUP != 0;
+        let placed_at = if has_message_group { 44 } else { 36 };
         Self {
             log_index: u64_at(bytes, 0),
             offset: u32_at(bytes, 8),
@@ -146,7 +146,7 @@ impl IndexEntry {
             tag_hash: u64_at(bytes, 16),
             stored_ms: u64_at(bytes, 24),
             dead_letter: flags & DEAD_LETTER != 0,
-            group_hash: if has_group { u64_at(bytes, 36) } else { 0 },
+            message_group_hash: if has_message_group { u64_at(bytes, 36) } else { 0 },
             requeued_index: (flags & HAS_ENQUEUED_INDEX != 0).then(|| u64_at(bytes, placed_at)),
         }
     }
@@ -173,11 +173,11 @@ pub(super) fn offset_key(table: u8, numbers: &[u32], offset: u64) -> Vec<u8> {
 pub(super) fn behind_key(
     (group_id, topic_id): (u32, u32),
     queue_id: u32,
-    group_hash: u64,
+    message_group_hash: u64,
     offset: u64,
 ) -> Vec<u8> {
     let mut key = key(table::BEHIND, &[group_id, topic_id, queue_id]);
-    key.extend_from_slice(&group_hash.to_be_bytes());
+    key.extend_from_slice(&message_group_hash.to_be_bytes());
     key.extend_from_slice(&offset.to_be_bytes());
     key
 }
@@ -342,14 +342,16 @@ mod tests {
             offset: 7,
             length: 9,
             tag_hash: u64::MAX,
-            group_hash: 0,
+            message_group_hash: 0,
             stored_ms: 123,
             dead_letter: true,
             requeued_index: None,
         };
         assert_eq!(entry.encode().len(), 36);
-        for (group_hash, requeued_index) in [(0, None), (5, None), (0, Some(6)), (5, Some(6))] {
-            let entry = IndexEntry { group_hash, requeued_index, ..entry };
+        for (message_group_hash, requeued_index) in
+            [(0, None), (5, None), (0, Some(6)), (5, Some(6))]
+        {
+            let entry = IndexEntry { message_group_hash, requeued_index, ..entry };
             assert_eq!(IndexEntry::decode(&entry.encode()), entry);
         }
     }

@@ -694,11 +694,11 @@ pub(crate) fn held_behind(
     store: &StateStore,
     ids: (u32, u32),
     queue_id: u32,
-    group_hash: u64,
+    message_group_hash: u64,
     from: u64,
     count: usize,
 ) -> Vec<u64> {
-    let key = |offset| keys::behind_key(ids, queue_id, group_hash, offset);
+    let key = |offset| keys::behind_key(ids, queue_id, message_group_hash, offset);
     let mut behind = Vec::new();
     store.scan(&key(from), &key(u64::MAX), |key, _| {
         behind.push(keys::behind_at(key));

@@ -185,8 +185,9 @@ impl View<'_> {
             let mut view = ProgressView::of(progress);
             let prefix = keys::key(table::BEHIND, &[ids.0, ids.1, *queue_id]);
             self.store.scan(&prefix, &keys::end_of(&prefix), |key, _| {
-                let group_hash = keys::u64_at(key, 13);
-                let record = wire::InflightRecord { group_hash, ..Default::default() };
+                let message_group_hash = keys::u64_at(key, 13);
+                let record =
+                    wire::InflightRecord { group_hash: message_group_hash, ..Default::default() };
                 view.inflight.push((keys::behind_at(key), record));
                 true
             });

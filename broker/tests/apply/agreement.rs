@@ -58,7 +58,7 @@ pub fn commands() -> impl Strategy<Value = Command> {
     let message = (queue_id(), 0..30u32).prop_map(|(queue_id, id)| NewMessage {
         queue_id,
         tag_hash: u64::from(id % 3),
-        group_hash: u64::from(id % 5),
+        message_group_hash: u64::from(id % 5),
         key_hashes: (0..u64::from(id % 3)).collect(),
         release: match id % 7 {
             0 => Release::At(1_000_000 + u64::from(id) * 10),

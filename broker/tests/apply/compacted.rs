@@ -38,7 +38,7 @@ fn with(group: Command) -> Replica {
 /// Messages whose ids begin with their key, one letter. A `-` at the end deletes the key.
 fn send(ids: &[&str]) -> Command {
     let message = |id: &&str| NewMessage {
-        group_hash: setup::group_of(id),
+        message_group_hash: setup::group_of(id),
         release: Release::Newest { key_hash: 7, deletes: id.ends_with('-') },
         ..commands::message(id)
     };

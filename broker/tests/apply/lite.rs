@@ -82,7 +82,8 @@ fn queue_id(replica: &Replica, name: &str) -> u32 {
 
 fn send(replica: &mut Replica, time_ms: u64, name: &str, ids: &[&str]) {
     let queue_id = queue_id(replica, name);
-    let message = |id: &&str| NewMessage { queue_id, group_hash: 7, ..commands::message(id) };
+    let message =
+        |id: &&str| NewMessage { queue_id, message_group_hash: 7, ..commands::message(id) };
     setup::sent(setup::one(replica, time_ms, commands::send(ids.iter().map(message).collect())));
 }
 

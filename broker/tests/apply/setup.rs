@@ -32,8 +32,9 @@ pub fn send(replica: &mut Replica, time_ms: u64, ids: &[&str]) -> Vec<Sent> {
 
 /// Messages whose ids begin with the name of their message group, one letter.
 pub fn send_fifo(replica: &mut Replica, time_ms: u64, ids: &[&str]) {
-    let messages =
-        ids.iter().map(|id| NewMessage { group_hash: group_of(id), ..commands::message(id) });
+    let messages = ids
+        .iter()
+        .map(|id| NewMessage { message_group_hash: group_of(id), ..commands::message(id) });
     one(replica, time_ms, commands::send(messages.collect()));
 }
 

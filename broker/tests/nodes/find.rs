@@ -35,7 +35,7 @@ fn new_message(id: &str, keys: &[&str], release: Release) -> NewMessage {
     NewMessage {
         queue_id: 0,
         tag_hash: 0,
-        group_hash: 0,
+        message_group_hash: 0,
         key_hashes: command::key_hashes(&keys),
         release,
         message_id: id.to_owned().into(),

@@ -143,15 +143,15 @@ impl Step<'_> {
         let queue = state.topics.get(&ids.1).and_then(|it| it.queue(part.queue_id));
         let holes = queue.is_some_and(|queue| queue.holes);
         let key_of = |offset| keys::offset_key(table::INDEX, &[ids.1, part.queue_id], offset);
-        for (offset, group_hash, is_taken) in passed(part) {
+        for (offset, message_group_hash, is_taken) in passed(part) {
             if holes && self.get(&key_of(offset)).is_none() {
                 continue;
             }
-            if is_taken && self.is_its_turn(state, ids, part.queue_id, offset, group_hash) {
-                let record = handover.first(group_hash);
+            if is_taken && self.is_its_turn(state, ids, part.queue_id, offset, message_group_hash) {
+                let record = handover.first(message_group_hash);
                 self.grant(state, ids, (part.queue_id, offset), record, granted);
             } else {
-                self.hold_back(state, ids, (part.queue_id, offset), group_hash);
+                self.hold_back(state, ids, (part.queue_id, offset), message_group_hash);
             }
         }
         self.put_progress(state, ids, part.queue_id);
@@ -165,11 +165,11 @@ impl Step<'_> {
         ids: (u32, u32),
         queue_id: u32,
         offset: u64,
-        group_hash: u64,
+        message_group_hash: u64,
     ) -> bool {
         let Some(consumption) = state.consumptions.get(&ids) else { return true };
         let Some(progress) = consumption.progress(queue_id) else { return true };
-        progress.before_in_message_group(group_hash, offset).all(|before| {
+        progress.before_in_message_group(message_group_hash, offset).all(|before| {
             let record = progress.inflight.get(&before).and_then(Delivery::out);
             record.is_some_and(|record| record.nonce == self.nonce())
         })
@@ -187,10 +187,10 @@ impl Step<'_> {
         granted.push(Granted { queue_id, offset, attempt, nonce });
         let before = state.consumption(ids).delivery(queue_id, offset);
         let was_held_back = before.is_some_and(Delivery::is_held_back);
-        let group_hash = record.group_hash;
+        let message_group_hash = record.group_hash;
         self.put_delivery(state, ids, queue_id, offset, record.into());
         if was_held_back {
-            self.next_held_back(state, ids, (queue_id, offset), group_hash);
+            self.next_held_back(state, ids, (queue_id, offset), message_group_hash);
         }
     }
 
@@ -217,9 +217,11 @@ impl Step<'_> {
         let removed = state.consumptions.remove_delivery(ids, queue_id, offset);
         let Some((delivery, next)) = removed else { return };
         self.batch.delete(&keys::offset_key(table::INFLIGHT, &[ids.0, ids.1, queue_id], offset));
-        let (was_held_back, group_hash) = (delivery.is_held_back(), delivery.group_hash());
+        let (was_held_back, message_group_hash) =
+            (delivery.is_held_back(), delivery.message_group_hash());
         let has_next = next.is_some()
-            || (was_held_back && self.next_held_back(state, ids, (queue_id, offset), group_hash));
+            || (was_held_back
+                && self.next_held_back(state, ids, (queue_id, offset), message_group_hash));
         if state::is_lite(queue_id) {
             self.lite.push((ids.1, queue_id));
         } else if has_next {

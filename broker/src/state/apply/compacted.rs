@@ -27,7 +27,7 @@ impl Step<'_> {
         entry: IndexEntry,
         (key_hash, deletes): (u64, bool),
     ) -> Option<(u32, u64)> {
-        let key = keys::newest_key(topic_id, [entry.group_hash, key_hash]);
+        let key = keys::newest_key(topic_id, [entry.message_group_hash, key_hash]);
         if let Some(timer) = self.get(&key).map(|value| keys::timer_at(&value, 0))
             && let Some(older) = self.any_timer(&timer)
         {
@@ -54,8 +54,8 @@ impl Step<'_> {
     /// The time of a deletion is over.
     pub(super) fn forget_key(&mut self, state: &mut State, record: &wire::TimerRecord) {
         let Some(newest) = record.newest else { return };
-        let group_hash = IndexEntry::decode(&record.entry).group_hash;
-        self.unset(keys::newest_key(record.topic_id, [group_hash, newest.key_hash]));
+        let message_group_hash = IndexEntry::decode(&record.entry).message_group_hash;
+        self.unset(keys::newest_key(record.topic_id, [message_group_hash, newest.key_hash]));
         self.remove_newest(state, record);
     }
 
@@ -92,15 +92,16 @@ impl Step<'_> {
         state: &mut State,
         ids: (u32, u32),
         queue_id: u32,
-        group_hash: u64,
+        message_group_hash: u64,
     ) {
         let queue = state.topics.get(&ids.1).and_then(|topic| topic.queue(queue_id));
         if queue.is_none_or(|queue| queue.newest.is_none()) {
             return;
         }
         let progress = state.consumptions.get(&ids).and_then(|it| it.progress(queue_id));
-        let progress = progress.filter(|progress| progress.holds_back(group_hash));
-        let held = progress.and_then(|it| it.message_groups.get(&group_hash)?.last().copied());
+        let progress = progress.filter(|progress| progress.holds_back(message_group_hash));
+        let held =
+            progress.and_then(|it| it.message_groups.get(&message_group_hash)?.last().copied());
         let is_replaced = |offset: &u64| {
             self.get(&keys::offset_key(table::INDEX, &[ids.1, queue_id], *offset)).is_none()
         };

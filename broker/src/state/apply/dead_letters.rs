@@ -113,7 +113,7 @@ impl Step<'_> {
         self.put_lite(state, topic_id, queue_id);
         for ids in Vec::from_iter(state.consumptions.ids_of_topic(topic_id)) {
             self.remove_delivery(state, ids, queue_id, offset);
-            self.forget_behind(state, ids, (queue_id, offset), entry.group_hash);
+            self.forget_behind(state, ids, (queue_id, offset), entry.message_group_hash);
         }
         Ok(Some(entry))
     }

@@ -25,15 +25,21 @@ impl Step<'_> {
         state: &mut State,
         ids: (u32, u32),
         (queue_id, offset): (u32, u64),
-        group_hash: u64,
+        message_group_hash: u64,
     ) {
-        self.forget_replaced(state, ids, queue_id, group_hash);
+        self.forget_replaced(state, ids, queue_id, message_group_hash);
         let progress = state.consumption(ids).queue(queue_id);
-        if progress.holds_back(group_hash) && !state::is_lite(queue_id) {
+        if progress.holds_back(message_group_hash) && !state::is_lite(queue_id) {
             progress.behind_count += 1;
-            self.set(keys::behind_key(ids, queue_id, group_hash, offset), Vec::new());
+            self.set(keys::behind_key(ids, queue_id, message_group_hash, offset), Vec::new());
         } else {
-            self.put_delivery(state, ids, queue_id, offset, Delivery::HeldBack { group_hash });
+            self.put_delivery(
+                state,
+                ids,
+                queue_id,
+                offset,
+                Delivery::HeldBack { message_group_hash },
+            );
         }
     }
 
@@ -44,15 +50,15 @@ impl Step<'_> {
         state: &mut State,
         ids: (u32, u32),
         (queue_id, offset): (u32, u64),
-        group_hash: u64,
+        message_group_hash: u64,
     ) -> bool {
         let queue = state.topics.get(&ids.1).and_then(|topic| topic.queue(queue_id));
         let min = queue.map_or(0, |queue| queue.min);
         let progress = state.consumption(ids).queue(queue_id);
-        if group_hash == 0 || progress.behind_count == 0 {
+        if message_group_hash == 0 || progress.behind_count == 0 {
             return false;
         }
-        let key = |offset| keys::behind_key(ids, queue_id, group_hash, offset);
+        let key = |offset| keys::behind_key(ids, queue_id, message_group_hash, offset);
         let (mut trimmed, mut next) = (Vec::new(), None);
         self.scan(&key(offset + 1), &key(u64::MAX), |key| {
             match keys::behind_at(key) {
@@ -65,7 +71,13 @@ impl Step<'_> {
         progress.behind_count -= trimmed.len() as u64 + u64::from(next.is_some());
         if let Some(next) = next {
             self.unset(key(next));
-            self.put_delivery(state, ids, queue_id, next, Delivery::HeldBack { group_hash });
+            self.put_delivery(
+                state,
+                ids,
+                queue_id,
+                next,
+                Delivery::HeldBack { message_group_hash },
+            );
         }
         self.put_progress(state, ids, queue_id);
         next.is_some()
@@ -80,9 +92,10 @@ impl Step<'_> {
             return false;
         }
         let entry = self.get(&keys::offset_key(table::INDEX, &[topic_id, queue_id], offset));
-        let group_hash = entry.map(|entry| IndexEntry::decode(&entry).group_hash);
-        let key = |group_hash| keys::behind_key(ids, queue_id, group_hash, offset);
-        group_hash.is_some_and(|group_hash| self.get(&key(group_hash)).is_some())
+        let message_group_hash = entry.map(|entry| IndexEntry::decode(&entry).message_group_hash);
+        let key = |message_group_hash| keys::behind_key(ids, queue_id, message_group_hash, offset);
+        message_group_hash
+            .is_some_and(|message_group_hash| self.get(&key(message_group_hash)).is_some())
     }
 
     /// Forgets a message that was held behind another one, when it is removed from its queue.
@@ -91,10 +104,10 @@ impl Step<'_> {
         state: &mut State,
         ids: (u32, u32),
         (queue_id, offset): (u32, u64),
-        group_hash: u64,
+        message_group_hash: u64,
     ) {
         let Some(progress) = state.consumption(ids).progress_mut(queue_id) else { return };
-        let key = keys::behind_key(ids, queue_id, group_hash, offset);
+        let key = keys::behind_key(ids, queue_id, message_group_hash, offset);
         if progress.behind_count > 0 && self.get(&key).is_some() {
             progress.behind_count -= 1;
             self.unset(key);

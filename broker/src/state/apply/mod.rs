@@ -290,7 +290,7 @@ impl Step<'_> {
             offset: message.record_offset,
             length: message.record.len() as u32,
             tag_hash: message.tag_hash,
-            group_hash: message.group_hash,
+            message_group_hash: message.message_group_hash,
             stored_ms: self.time_ms,
             // A classic consumer gave it up.
             dead_letter: state.topics.get(&topic_id).is_some_and(Topic::is_of_dead_letters),

@@ -136,12 +136,12 @@ fn send(start: &Model, now: &Model, dice: &mut Dice) -> Option<Command> {
             3..5 => Release::OnCommit(now.time_ms + 1 + dice.below(50)),
             _ => Release::AtOnce,
         };
-        let group_hash = dice.below(3);
+        let message_group_hash = dice.below(3);
         messages.push(NewMessage {
-            queue_id: if group_hash == 0 { dice.next() } else { group_hash } as u32
+            queue_id: if message_group_hash == 0 { dice.next() } else { message_group_hash } as u32
                 % queue_count as u32,
             tag_hash: dice.below(3),
-            group_hash,
+            message_group_hash,
             key_hashes: vec![7; dice.below(2) as usize],
             release,
             message_id: id.into(),

@@ -346,7 +346,7 @@ impl Model {
             record: text(&new.record),
             id,
             tag: new.tag_hash,
-            group: new.group_hash,
+            group: new.message_group_hash,
             stored_ms: self.time_ms,
             dead_letter: !self.topics[&topic_id].record.dead_letters_of.is_empty(),
             written: self.batch,

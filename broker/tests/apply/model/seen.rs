@@ -184,7 +184,7 @@ pub fn of_replica(replica: &Replica, deliveries: &HashMap<u64, u64>) -> Seen {
                     offset: *offset,
                     record: read(entry),
                     tag: entry.tag_hash,
-                    group: entry.group_hash,
+                    group: entry.message_group_hash,
                     stored_ms: entry.stored_ms,
                     dead_letter: entry.dead_letter,
                 })
