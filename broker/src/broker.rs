@@ -56,7 +56,7 @@ use crate::log::proposer::Proposer;
 use crate::node::Node;
 use crate::node::clients::Clients;
 use crate::node::memory::Memory;
-use crate::node::peers::OnlyOwnGroup;
+use crate::node::peers::OnlyOwnBrokerGroup;
 use crate::node::peers::PEER_MESSAGE_BYTES_MAX;
 use crate::node::pulls::WaitingPulls;
 use crate::node::rate::Rates;
@@ -296,13 +296,13 @@ fn waker(state: Arc<SharedState>, lanes: Arc<Lanes>, pulls: Arc<WaitingPulls>) -
 
 /// What the nodes of a group do for each other's clients and operators, and its leader for other groups.
 pub(crate) fn for_peers(node: &Node) -> Routes {
-    let only_own_group = OnlyOwnGroup { node: node.clone(), keeps_connections: true };
+    let only_own_group = OnlyOwnBrokerGroup { node: node.clone(), keeps_connections: true };
     let relay = RelayServer::new(RelayService::new(node.clone()))
         .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
     let admin = AdminServer::new(AdminService::for_peers(node.clone()));
     let definitions = DefinitionsServer::new(DefinitionsService(node.clone()));
     // The leaders of all other groups may connect for these: too many to keep.
-    let others = OnlyOwnGroup { keeps_connections: false, ..only_own_group.clone() };
+    let others = OnlyOwnBrokerGroup { keeps_connections: false, ..only_own_group.clone() };
     let definitions = InterceptedService::new(definitions, others);
     Routes::new(net::of_this_node(InterceptedService::new(relay, only_own_group.clone())))
         .add_service(net::of_this_node(InterceptedService::new(admin, only_own_group)))

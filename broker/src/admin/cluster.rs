@@ -72,7 +72,7 @@ pub(super) async fn groups(node: &Node) -> wire::ListClusterResponse {
         definitions: own.definitions,
         is_draining: own.is_draining,
     };
-    let others = node.other_groups(Default::default()).await.unwrap_or_default();
+    let others = node.other_broker_groups(Default::default()).await.unwrap_or_default();
     wire::ListClusterResponse { groups: std::iter::once(own).chain(others).collect() }
 }
 

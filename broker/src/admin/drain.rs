@@ -54,7 +54,7 @@ pub(super) async fn drain(
     }
     let topics = reading(node, move |node| Ok(movable(node, is_cancelled))).await?;
     if !is_cancelled || !topics.is_empty() {
-        let others = node.following_groups().await;
+        let others = node.following_broker_groups().await;
         let others = others.map_err(Status::failed_precondition)?.into_iter();
         let others = Vec::from_iter(others.filter(|other| !other.is_draining));
         // Read only now, because name servers may have taken long to answer.
@@ -186,7 +186,7 @@ async fn taker(
     others: &[wire::BrokerGroup],
 ) -> Result<Option<wire::BrokerGroup>, Status> {
     let asked = wire::ListClusterRequest { ordered_topic: topic.to_owned(), ..Default::default() };
-    let having = node.other_groups(asked).await.map_err(Status::failed_precondition)?;
+    let having = node.other_broker_groups(asked).await.map_err(Status::failed_precondition)?;
     let rank = |other: &&wire::BrokerGroup| xxh3_64_with_seed(topic.as_bytes(), other.group_id);
     Ok(having.into_iter().next().or_else(|| others.iter().max_by_key(rank).cloned()))
 }

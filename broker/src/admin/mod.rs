@@ -50,7 +50,7 @@ use crate::call::RequestName;
 use crate::log::Record;
 use crate::log::clock;
 use crate::node::Node;
-use crate::node::peers::ToGroup;
+use crate::node::peers::ToBrokerGroup;
 use crate::state::CommandReply;
 use crate::state::IndexEntry;
 use crate::state::Rejection;
@@ -99,16 +99,16 @@ impl AdminService {
 
     /// The leader of the broker group that a request names, which needs this feature level; `None` when it is about this
     /// group.
-    async fn other_group(
+    async fn other_broker_group(
         &self,
         request: &MetadataMap,
         needed: u32,
-    ) -> Result<Option<AdminClient<ToGroup>>, Status> {
+    ) -> Result<Option<AdminClient<ToBrokerGroup>>, Status> {
         let name = raftmq_proto::header(request, BROKER_GROUP_HEADER);
         if name.is_empty() || name == self.node.config.group {
             return Ok(None);
         }
-        let others = self.node.other_groups(Default::default()).await;
+        let others = self.node.other_broker_groups(Default::default()).await;
         let others = others.map_err(Status::failed_precondition)?;
         let group = others.iter().find(|group| group.name == name);
         // An earlier version would ignore the fields that it does not know.
@@ -132,7 +132,7 @@ impl AdminService {
     }
 
     /// Waits until a leader is known; `None` when it is this node.
-    async fn leader_elsewhere(&self) -> Result<Option<AdminClient<ToGroup>>, Status> {
+    async fn leader_elsewhere(&self) -> Result<Option<AdminClient<ToBrokerGroup>>, Status> {
         let mut leadership = self.node.leadership.clone();
         let known = leadership.wait_for(|known| *known != Leadership::None);
         let address = match tokio::time::timeout(LEADER_WAIT, known).await {
@@ -148,20 +148,20 @@ impl AdminService {
         if self.is_for_peers {
             return Err(Status::unavailable("leadership has just moved: try again"));
         }
-        let leader = self.node.to_group(&address).ok_or_else(|| {
+        let leader = self.node.to_peer(&address).ok_or_else(|| {
             Status::unavailable(format!("{address:?}, where the leader is, is no address"))
         })?;
         Ok(Some(AdminClient::new(leader).max_decoding_message_size(ANSWER_BYTES_MAX)))
     }
 
     /// A node of the group, by its id; `None` when it is this one.
-    fn elsewhere(&self, node_id: u64) -> Result<Option<AdminClient<ToGroup>>, Status> {
+    fn elsewhere(&self, node_id: u64) -> Result<Option<AdminClient<ToBrokerGroup>>, Status> {
         if node_id == self.node.config.node_id {
             return Ok(None);
         }
         let member = self.node.raft.members().into_iter().find(|it| it.node_id == node_id);
         let member = member.filter(|_| !self.is_for_peers);
-        let other = member.and_then(|member| self.node.to_group(&member.peer_address));
+        let other = member.and_then(|member| self.node.to_peer(&member.peer_address));
         let unknown = || Status::not_found(format!("node {node_id} is not a member of the group"));
         Ok(Some(AdminClient::new(other.ok_or_else(unknown)?)))
     }
@@ -177,7 +177,7 @@ impl AdminService {
 macro_rules! at_leader {
     ($self:ident, $request:ident, $call:ident $(, $feature_level:expr)?) => {
         if let Some(mut other) =
-            $self.other_group($request.metadata(), 0 $(+ $feature_level)?).await?
+            $self.other_broker_group($request.metadata(), 0 $(+ $feature_level)?).await?
         {
             let group = raftmq_proto::header($request.metadata(), BROKER_GROUP_HEADER).to_owned();
             let answer = relayed(stringify!($call), other.$call($request).await);
@@ -383,7 +383,7 @@ impl Admin for AdminService {
         &self,
         request: Request<wire::ClusterStatusRequest>,
     ) -> Answer<wire::ClusterStatusResponse> {
-        if let Some(mut other) = self.other_group(request.metadata(), 0).await? {
+        if let Some(mut other) = self.other_broker_group(request.metadata(), 0).await? {
             let group = raftmq_proto::header(request.metadata(), BROKER_GROUP_HEADER).to_owned();
             let answer = relayed("cluster_status", other.cluster_status(request).await);
             return answer.map_err(|error| of_group(&group, error));

@@ -39,7 +39,7 @@ pub(super) async fn create(
     check_lite(&message_types, request.lite_topics_max > 0 || request.lite_expiration_ms > 0)?;
     let ordered_topic = request.name.clone();
     let asked = wire::ListClusterRequest { ordered_topic, ..Default::default() };
-    if let Some(other) = node.other_groups(asked).await.unwrap_or_default().first() {
+    if let Some(other) = node.other_broker_groups(asked).await.unwrap_or_default().first() {
         let leader = match other.leader_peer_address.is_empty() {
             true => ", which has no leader: start its nodes",
             false => "",
@@ -78,7 +78,7 @@ async fn forget_moved(node: &Node, name: &str) -> Result<(), Status> {
     if moved_to == 0 {
         return Ok(());
     }
-    let others = node.other_groups(Default::default()).await.unwrap_or_default();
+    let others = node.other_broker_groups(Default::default()).await.unwrap_or_default();
     let other = others.iter().find(|other| other.group_id == moved_to);
     let Some(leader) = other.and_then(|other| node.to_leader(other)) else { return Ok(()) };
     let name = name.to_owned();
@@ -256,7 +256,7 @@ pub(super) async fn or_silent<T>(
         return answer;
     }
     let asked = wire::ListClusterRequest { ordered_topic: name.to_owned(), ..Default::default() };
-    let others = node.other_groups(asked).await.unwrap_or_default();
+    let others = node.other_broker_groups(asked).await.unwrap_or_default();
     match others.iter().find(|other| other.leader_peer_address.is_empty()) {
         Some(other) => {
             let text =

@@ -21,7 +21,7 @@ use tonic::Response;
 use tonic::Status;
 
 use crate::node::Node;
-use crate::node::peers::ToGroup;
+use crate::node::peers::ToBrokerGroup;
 use crate::node::peers::in_time;
 use crate::state::CommandReply;
 use crate::state::command::Command;
@@ -123,7 +123,8 @@ async fn unlike(node: &Node) -> Result<Vec<wire::BrokerGroup>, String> {
         return Ok(Vec::new());
     }
     let own = node.state.read().definitions.version();
-    node.other_groups(wire::ListClusterRequest { unlike: Some(own), ..Default::default() }).await
+    node.other_broker_groups(wire::ListClusterRequest { unlike: Some(own), ..Default::default() })
+        .await
 }
 
 /// Whether broker groups share users. These include secret keys, so only nodes with a certificate may get them.
@@ -167,7 +168,7 @@ pub(crate) async fn spread(node: &Node, kind: Kind, name: &str) -> Vec<String> {
         }
         state.definition(kind, name)
     };
-    let others = node.following_groups().await.unwrap_or_default();
+    let others = node.following_broker_groups().await.unwrap_or_default();
     let told = others.into_iter().map(async |other| {
         let told = tell(node, &other, definition.clone()).await;
         told.err().map(|error| {
@@ -192,7 +193,10 @@ pub(crate) async fn tell(
     taken.map(drop).map_err(|status| untold(other, status.message()))
 }
 
-fn connect(node: &Node, other: &wire::BrokerGroup) -> Result<DefinitionsClient<ToGroup>, String> {
+fn connect(
+    node: &Node,
+    other: &wire::BrokerGroup,
+) -> Result<DefinitionsClient<ToBrokerGroup>, String> {
     let no_leader = || format!("broker group {} has no leader: start its nodes", other.name);
     let leader = node.to_leader(other).ok_or_else(no_leader)?;
     Ok(DefinitionsClient::new(leader).max_decoding_message_size(ANSWER_BYTES_MAX))

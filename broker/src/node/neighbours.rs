@@ -23,13 +23,13 @@ const KNOWN_FOR: Duration = Duration::from_secs(1);
 const LISTED_WITHIN: Duration = Duration::from_secs(2);
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
-type Groups = Arc<Vec<wire::BrokerGroup>>;
+type BrokerGroups = Arc<Vec<wire::BrokerGroup>>;
 
 /// What this node remembers of other groups.
 #[derive(Default)]
 pub(crate) struct Neighbours {
     /// And since when.
-    known: Mutex<Option<(Instant, Groups)>>,
+    known: Mutex<Option<(Instant, BrokerGroups)>>,
     /// Ids of topics that are about to move to another group: what is sent to them waits.
     moving: watch::Sender<BTreeSet<u32>>,
 }
@@ -63,7 +63,7 @@ impl Node {
     ///
     /// # Errors
     /// There are some, and they cannot be trusted.
-    pub(crate) async fn other_groups(
+    pub(crate) async fn other_broker_groups(
         &self,
         asked: wire::ListClusterRequest,
     ) -> Result<Vec<wire::BrokerGroup>, String> {
@@ -74,8 +74,8 @@ impl Node {
     /// as the leader: otherwise a test broker that uses the name of a group could delete topics of the whole cluster.
     ///
     /// # Errors
-    /// See [`Self::other_groups`].
-    pub(crate) async fn following_groups(&self) -> Result<Vec<wire::BrokerGroup>, String> {
+    /// See [`Self::other_broker_groups`].
+    pub(crate) async fn following_broker_groups(&self) -> Result<Vec<wire::BrokerGroup>, String> {
         let (own, others) = self.groups(Default::default()).await?;
         let is_own = |own: wire::BrokerGroup| {
             // The id alone may be that of a copy.
@@ -149,7 +149,7 @@ impl Node {
         let groups = match known.filter(|(since, _)| since.elapsed() < KNOWN_FOR) {
             Some((_, groups)) => groups,
             None => {
-                let groups = Arc::new(self.other_groups(Default::default()).await?);
+                let groups = Arc::new(self.other_broker_groups(Default::default()).await?);
                 *self.neighbours.known.lock() = Some((Instant::now(), groups.clone()));
                 groups
             }
@@ -246,7 +246,7 @@ mod tests {
         let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
         let node = Node { config, ..node };
         let asked = wire::ListClusterRequest { ordered_topic: "t".into(), ..Default::default() };
-        assert_eq!(node.other_groups(asked).await, Ok(vec![other]));
+        assert_eq!(node.other_broker_groups(asked).await, Ok(vec![other]));
     }
 
     #[tokio::test]
@@ -338,6 +338,6 @@ mod tests {
         let node = Node { config, ..node };
         node.until_listed("t").await;
         // It has asked twice.
-        assert_eq!(node.other_groups(Default::default()).await, Ok(vec![other]));
+        assert_eq!(node.other_broker_groups(Default::default()).await, Ok(vec![other]));
     }
 }

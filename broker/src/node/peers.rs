@@ -35,9 +35,9 @@ const CHANNELS: usize = 2;
 pub(crate) const PEER_MESSAGE_BYTES_MAX: usize = 18 << 20;
 
 /// Another node of the group.
-pub(crate) type Peer = RelayClient<ToGroup>;
+pub(crate) type Peer = RelayClient<ToBrokerGroup>;
 /// A connection that says for which group its requests are.
-pub(crate) type ToGroup = InterceptedService<Channel, ForGroup>;
+pub(crate) type ToBrokerGroup = InterceptedService<Channel, ForBrokerGroup>;
 
 /// A request that has to be answered within this time.
 pub(crate) fn in_time<T>(limit: Duration, message: T) -> Request<T> {
@@ -62,7 +62,7 @@ struct Channels {
 impl Node {
     /// The node with this peer address. `None`: that is no address.
     pub(crate) fn peer(&self, address: &str) -> Option<Peer> {
-        let client = RelayClient::new(self.to_group(address)?);
+        let client = RelayClient::new(self.to_peer(address)?);
         Some(client.max_decoding_message_size(PEER_MESSAGE_BYTES_MAX))
     }
 
@@ -76,8 +76,8 @@ impl Node {
     }
 
     /// The connection to that node, for other services.
-    pub(crate) fn to_group(&self, address: &str) -> Option<ToGroup> {
-        let own = ForGroup::new(self.raft.group_id());
+    pub(crate) fn to_peer(&self, address: &str) -> Option<ToBrokerGroup> {
+        let own = ForBrokerGroup::new(self.raft.group_id());
         Some(InterceptedService::new(self.peers.channel(address)?, own))
     }
 
@@ -105,9 +105,9 @@ impl Node {
     }
 
     /// The leader of another group of the cluster.
-    pub(crate) fn to_leader(&self, group: &wire::BrokerGroup) -> Option<ToGroup> {
+    pub(crate) fn to_leader(&self, group: &wire::BrokerGroup) -> Option<ToBrokerGroup> {
         let channel = self.peers.channel(&group.leader_peer_address)?;
-        Some(InterceptedService::new(channel, ForGroup::new(group.group_id)))
+        Some(InterceptedService::new(channel, ForBrokerGroup::new(group.group_id)))
     }
 
     /// The connection to a name server, which is asked what clients ask.
@@ -147,9 +147,9 @@ impl Peers {
 
 /// Marks requests as those of a group.
 #[derive(Clone)]
-pub(crate) struct ForGroup(MetadataValue<Ascii>);
+pub(crate) struct ForBrokerGroup(MetadataValue<Ascii>);
 
-impl ForGroup {
+impl ForBrokerGroup {
     fn new(group_id: u64) -> Self {
         let value = format!("{group_id:016x}");
         // Hexadecimal digits always are a value.
@@ -157,7 +157,7 @@ impl ForGroup {
     }
 }
 
-impl Interceptor for ForGroup {
+impl Interceptor for ForBrokerGroup {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         request.metadata_mut().insert(GROUP, self.0.clone());
         Ok(request)
@@ -166,16 +166,16 @@ impl Interceptor for ForGroup {
 
 /// Refuses requests that are not for the group of this node.
 #[derive(Clone)]
-pub(crate) struct OnlyOwnGroup {
+pub(crate) struct OnlyOwnBrokerGroup {
     pub(crate) node: Node,
     /// Whether the connections of the others stay when the port is full.
     pub(crate) keeps_connections: bool,
 }
 
-impl Interceptor for OnlyOwnGroup {
+impl Interceptor for OnlyOwnBrokerGroup {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
         match request.metadata().get(GROUP) {
-            Some(group) if *group == ForGroup::new(self.node.raft.group_id()).0 => {
+            Some(group) if *group == ForBrokerGroup::new(self.node.raft.group_id()).0 => {
                 if self.keeps_connections {
                     net::keep_connection(&request);
                 }

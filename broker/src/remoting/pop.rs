@@ -83,7 +83,7 @@ async fn broker_names(session: &Session, topic: &str, consumer_group: &str) -> B
     let node = &session.service.node;
     let mut groups = BTreeSet::from([node.config.group.clone()]);
     for name_server in &node.config.name_servers {
-        let asked = Box::pin(ask_groups(node, name_server, topic, consumer_group));
+        let asked = Box::pin(ask_broker_groups(node, name_server, topic, consumer_group));
         match tokio::time::timeout(ROUTE_WITHIN, asked).await {
             Ok(Ok(others)) => {
                 groups.extend(others);
@@ -98,7 +98,7 @@ async fn broker_names(session: &Session, topic: &str, consumer_group: &str) -> B
 }
 
 /// The groups of nodes that have the topic, as a name server knows them.
-async fn ask_groups(
+async fn ask_broker_groups(
     node: &Node,
     name_server: &str,
     topic: &str,

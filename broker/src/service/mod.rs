@@ -222,7 +222,7 @@ async fn carry_out_by_state<C: Call>(
     if let Some(topic) = call.stores_in()
         && let Some(group_id) = node.moved_to(topic).await
     {
-        return Box::pin(relay::ask_group(node, group_id, caller, call)).await;
+        return Box::pin(relay::ask_broker_group(node, group_id, caller, call)).await;
     }
     if C::CREATES {
         let Subject { topic, group } = call.subject();

@@ -110,7 +110,7 @@ pub(super) async fn ask<C: Call>(
 ///
 /// # Errors
 /// As the call; elsewhere when there was no answer.
-pub(super) async fn ask_group<C: Call>(
+pub(super) async fn ask_broker_group<C: Call>(
     node: &Node,
     group_id: u64,
     caller: &Caller,
