@@ -576,11 +576,12 @@ impl Taker<'_> {
     ) {
         messages.retain(|message| {
             let Some(receipt) = handle::decode(&message.receipt_handle) else { return true };
-            let place = (receipt.queue_id, receipt.offset);
+            let position = (receipt.queue_id, receipt.offset);
             let message_group_hash =
-                entries.get(&place).map_or(0, |entry| entry.message_group_hash);
+                entries.get(&position).map_or(0, |entry| entry.message_group_hash);
             let comes_after = |(before, hash): &(wire::Receipt, u64)| {
-                (before.queue_id, *hash) == (place.0, message_group_hash) && before.offset < place.1
+                (before.queue_id, *hash) == (position.0, message_group_hash)
+                    && before.offset < position.1
             };
             let stays = message_group_hash == 0 || !unread.iter().any(comes_after);
             if !stays {

@@ -85,17 +85,17 @@ impl Judged {
         }
         // One filter in any case, so that the receive comes on.
         let mut has_asked = false;
-        for ((place, entry), message) in unjudged.entries.iter().zip(messages) {
+        for ((position, entry), message) in unjudged.entries.iter().zip(messages) {
             if message.is_none() {
-                self.unread.insert(*place);
+                self.unread.insert(*position);
             }
-            let before = self.unfinished.filter(|(at, _)| at == place);
+            let before = self.unfinished.filter(|(at, _)| at == position);
             let filters = std::iter::once(own).chain(&self.others).enumerate();
             let mut wanted = Wanted::Nowhere;
             for (number, filter) in filters.skip(before.map_or(0, |(_, count)| count)) {
                 if has_asked && is_over() {
                     // The rest is for the next round, after others.
-                    self.unfinished = Some((*place, number));
+                    self.unfinished = Some((*position, number));
                     return;
                 }
                 has_asked = true;
@@ -105,7 +105,7 @@ impl Judged {
                     break;
                 }
             }
-            self.wanted.insert(*place, wanted);
+            self.wanted.insert(*position, wanted);
         }
     }
 }
@@ -152,13 +152,13 @@ mod tests {
 
     #[test]
     fn a_message_that_no_filter_could_read_is_noted() {
-        let place = (0, 1);
+        let position = (0, 1);
         let own = Filter::parse(wire::FilterType::Sql, "a = 1").unwrap();
-        let unjudged = Unjudged { entries: vec![(place, ENTRY)], others: Vec::new() };
+        let unjudged = Unjudged { entries: vec![(position, ENTRY)], others: Vec::new() };
         let mut judged = Judged::default();
         judged.judge(&own, unjudged, &[None]);
-        assert_eq!(judged.wanted[&place], Wanted::Here);
-        assert!(judged.unread.contains(&place));
+        assert_eq!(judged.wanted[&position], Wanted::Here);
+        assert!(judged.unread.contains(&position));
     }
 
     #[test]

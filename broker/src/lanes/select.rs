@@ -138,7 +138,7 @@ impl View<'_> {
     fn wanted(
         &self,
         selection: &mut Selection,
-        place: (u32, u64),
+        position: (u32, u64),
         entry: &IndexEntry,
     ) -> Option<Wanted> {
         let (own, others) = (self.request.filter, self.others);
@@ -157,10 +157,10 @@ impl View<'_> {
             return Some(by_tag);
         }
         let judged = self.request.judged;
-        let known = judged.wanted.get(&place).filter(|_| judged.others == self.others);
+        let known = judged.wanted.get(&position).filter(|_| judged.others == self.others);
         if known.is_none() && !selection.is_full_of_unjudged(self.request) {
             selection.unjudged_bytes += u64::from(entry.length);
-            selection.unjudged.push((place, *entry));
+            selection.unjudged.push((position, *entry));
         }
         known.copied()
     }
@@ -213,7 +213,7 @@ impl Room {
         let own = out_until.map_or(0, BTreeSet::len) + reserved;
         // No more than make a difference: there are many, and receives come in vain while there is no room.
         let enough = (own + 1).saturating_sub(INFLIGHT_MAX);
-        let past = out_until.into_iter().flat_map(|places| places.range(..(now_ms + 1, 0)));
+        let past = out_until.into_iter().flat_map(|positions| positions.range(..(now_ms + 1, 0)));
         let came_back = past.take(enough).count();
         Self { handed_out, held_back: progress.held_back_count, own, came_back }
     }
@@ -326,9 +326,9 @@ impl Reservations {
     /// Whether the same attempt asked before, and what it got is not known yet, or not all of it may be chosen.
     fn is_attempt_busy(&self, view: &View<'_>) -> bool {
         let hash = view.request.attempt_hash;
-        let mut places = view.consumption.attempts.get(&hash).into_iter().flatten();
+        let mut positions = view.consumption.attempts.get(&hash).into_iter().flatten();
         self.attempts.contains(&hash)
-            || places.any(|(queue_id, _)| self.is_busy(view.request, *queue_id))
+            || positions.any(|(queue_id, _)| self.is_busy(view.request, *queue_id))
     }
 
     /// Selects messages for one receive.
@@ -377,8 +377,8 @@ impl Reservations {
 
     /// Its outcome is known, and may not match what was chosen.
     pub(super) fn end(&mut self, checkout: &Reservation, matched: bool) {
-        for place in &checkout.again {
-            self.again.remove(place);
+        for position in &checkout.again {
+            self.again.remove(position);
         }
         // An attempt has one checkout under way.
         self.attempts.retain(|hash| *hash != checkout.attempt_hash);
@@ -420,8 +420,8 @@ impl Reservations {
 
     /// What went to the same attempt before, whose answer got lost.
     fn select_reread(&self, view: &View<'_>, selection: &mut Selection) {
-        let places = view.consumption.attempts.get(&view.request.attempt_hash);
-        for (queue_id, offset) in places.into_iter().flatten() {
+        let positions = view.consumption.attempts.get(&view.request.attempt_hash);
+        for (queue_id, offset) in positions.into_iter().flatten() {
             let Some(delivery) = view.consumption.delivery(*queue_id, *offset) else { continue };
             // All of them are read at once, also those whose turn has not come.
             let entry = view.index.entry(&mut selection.unread, *queue_id, *offset);
@@ -439,12 +439,12 @@ impl Reservations {
         let (consumption, request) = (view.consumption, view.request);
         let mut own = HashSet::new();
         if !view.others.is_empty() {
-            for place in self.own_due(view).take(DUE_SCANNED_MAX) {
+            for position in self.own_due(view).take(DUE_SCANNED_MAX) {
                 if selection.is_full(request) || selection.is_full_of_unjudged(request) {
                     break;
                 }
-                own.insert(place);
-                self.select_due(view, place, selection);
+                own.insert(position);
+                self.select_due(view, position, selection);
             }
         }
         for (at, due) in self.due(consumption, request).enumerate() {

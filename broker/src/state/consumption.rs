@@ -85,16 +85,16 @@ pub(crate) struct Ready {
 
 impl Ready {
     /// One that is ready already keeps its turn.
-    fn insert(&mut self, place: (u32, u64)) {
-        if let Entry::Vacant(turn) = self.turns.entry(place) {
+    fn insert(&mut self, position: (u32, u64)) {
+        if let Entry::Vacant(turn) = self.turns.entry(position) {
             self.last_turn += 1;
             turn.insert(self.last_turn);
-            self.by_turn.insert(self.last_turn, place);
+            self.by_turn.insert(self.last_turn, position);
         }
     }
 
-    fn remove(&mut self, place: &(u32, u64)) {
-        if let Some(turn) = self.turns.remove(place) {
+    fn remove(&mut self, position: &(u32, u64)) {
+        if let Some(turn) = self.turns.remove(position) {
             self.by_turn.remove(&turn);
         }
     }
@@ -106,7 +106,7 @@ impl Ready {
 
     /// By turn, from this one on.
     pub(crate) fn since(&self, turn: u64) -> impl Iterator<Item = (u64, (u32, u64))> + '_ {
-        self.by_turn.range(turn..).map(|(turn, place)| (*turn, *place))
+        self.by_turn.range(turn..).map(|(turn, position)| (*turn, *position))
     }
 }
 
@@ -204,8 +204,8 @@ impl Progress {
         self.held_back_count -= usize::from(delivery.is_held_back());
         self.retried_count -= usize::from(delivery.attempt() > 1);
         if let Some(record) = delivery.out() {
-            let place = (record.visible_at_ms, offset);
-            remove_place(&mut self.out_until, &record.filter_hash, place);
+            let position = (record.visible_at_ms, offset);
+            remove_position(&mut self.out_until, &record.filter_hash, position);
         }
         if let Some(offsets) = self.message_groups.get_mut(&delivery.message_group_hash()) {
             offsets.remove(&offset);
@@ -278,17 +278,17 @@ impl Consumption {
     /// Deliveries that are kept for a client: (queue id, offset). After a reset the index may have very many stale
     /// entries: this skips from one offset in flight to the next.
     pub(crate) fn owned_by(&self, client_id: &str) -> impl Iterator<Item = (u32, u64)> + '_ {
-        let places = self.by_owner.get(client_id);
+        let positions = self.by_owner.get(client_id);
         let mut from: (u32, u64) = (0, 0);
         std::iter::from_fn(move || {
-            while let Some(place) = places?.range(from..).next().copied() {
-                let inflight = self.progress(place.0).map(|progress| &progress.inflight);
-                let next = inflight.and_then(|inflight| inflight.range(place.1..).next());
+            while let Some(position) = positions?.range(from..).next().copied() {
+                let inflight = self.progress(position.0).map(|progress| &progress.inflight);
+                let next = inflight.and_then(|inflight| inflight.range(position.1..).next());
                 // Without one it goes on in the next queue.
-                from = (place.0, next.map_or(u64::MAX, |(offset, _)| *offset));
-                if from == place {
+                from = (position.0, next.map_or(u64::MAX, |(offset, _)| *offset));
+                if from == position {
                     from.1 += 1;
-                    return Some(place);
+                    return Some(position);
                 }
             }
             None
@@ -314,20 +314,20 @@ impl Consumption {
     }
 
     fn schedule(&mut self, queue_id: u32, offset: u64, record: &wire::InflightRecord) {
-        let place = (record.visible_at_ms, queue_id, offset);
-        let places = match is_owned(record) {
+        let position = (record.visible_at_ms, queue_id, offset);
+        let positions = match is_owned(record) {
             true => &mut self.owned,
             false => self.free.entry(counted(record)).or_default(),
         };
-        places.insert(place);
+        positions.insert(position);
     }
 
     fn unschedule(&mut self, queue_id: u32, offset: u64, record: &wire::InflightRecord) {
-        let place = (record.visible_at_ms, queue_id, offset);
+        let position = (record.visible_at_ms, queue_id, offset);
         if is_owned(record) {
-            self.owned.remove(&place);
+            self.owned.remove(&position);
         } else {
-            remove_place(&mut self.free, &counted(record), place);
+            remove_position(&mut self.free, &counted(record), position);
         }
     }
 
@@ -339,7 +339,7 @@ impl Consumption {
         range: Range<(u64, u32, u64)>,
     ) -> impl Iterator<Item = (u64, u32, u64)> {
         let parts = self.free.range(attempts);
-        let parts = parts.map(|(_, places)| places.range(range.clone()).copied().peekable());
+        let parts = parts.map(|(_, positions)| positions.range(range.clone()).copied().peekable());
         let mut parts = Vec::from_iter(parts);
         std::iter::from_fn(move || {
             let firsts = parts.iter_mut().filter_map(|part| Some((*part.peek()?, part)));
@@ -354,7 +354,7 @@ impl Consumption {
 
     /// When something is to be done next: about a delivery that is kept for a client, and about any other.
     fn next_work_ms(&self) -> [Option<u64>; 2] {
-        let first = |places: &ByTime| places.first().map(|(time_ms, ..)| *time_ms);
+        let first = |positions: &ByTime| positions.first().map(|(time_ms, ..)| *time_ms);
         let renewal_ms = first(&self.owned).map(|time_ms| time_ms.saturating_sub(RENEW_BEFORE_MS));
         [renewal_ms, self.free.values().filter_map(first).min()]
     }
@@ -444,20 +444,20 @@ impl Consumption {
             return;
         };
         self.unschedule(queue_id, offset, record);
-        remove_place(&mut self.by_owner, record.renew_client_id.as_str(), (queue_id, offset));
-        remove_place(&mut self.attempts, &record.attempt_hash, (queue_id, offset));
+        remove_position(&mut self.by_owner, record.renew_client_id.as_str(), (queue_id, offset));
+        remove_position(&mut self.attempts, &record.attempt_hash, (queue_id, offset));
     }
 }
 
-fn remove_place<K, Q, P>(index: &mut BTreeMap<K, BTreeSet<P>>, key: &Q, place: P)
+fn remove_position<K, Q, P>(index: &mut BTreeMap<K, BTreeSet<P>>, key: &Q, position: P)
 where
     K: Ord + std::borrow::Borrow<Q>,
     Q: Ord + ?Sized,
     P: Ord,
 {
-    if let Some(places) = index.get_mut(key) {
-        places.remove(&place);
-        if places.is_empty() {
+    if let Some(positions) = index.get_mut(key) {
+        positions.remove(&position);
+        if positions.is_empty() {
             index.remove(key);
         }
     }
