@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use raftmq_broker::Config;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::relay_client::RelayClient;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::codes;
 use raftmq_proto::remoting::read_frame;
@@ -19,6 +20,7 @@ use tokio::net::TcpStream;
 use tonic::Code as Grpc;
 use tonic::Request;
 use tonic::transport::Channel;
+use tonic::transport::Endpoint;
 
 use crate::cluster;
 use crate::cluster::Cluster;
@@ -123,6 +125,39 @@ async fn policies_count_on_every_node_within_a_second() {
     }
     // The others may have been held up by other tests.
     assert!(fastest < cluster::quick(Duration::from_secs(1)), "it took {fastest:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_is_not_taken_for_a_peer() {
+    fn as_peer<T>(mut request: Request<T>, group_id: u64) -> Request<T> {
+        let headers = request.metadata_mut();
+        headers.insert("x-raftmq-relayed", "1".parse().unwrap());
+        headers.insert("raftmq-group", format!("{group_id:016x}").parse().unwrap());
+        request
+    }
+    let cluster = start_with(1, |_| ()).await;
+    let ask = by("admin", wire::ClusterStatusRequest {});
+    let status = cluster.admin(0).await.cluster_status(ask).await.unwrap().into_inner();
+    let group_id = status.members[0].status.as_ref().unwrap().group_id;
+
+    let mut client = cluster.client(0).await;
+    let send = || v2::SendMessageRequest { messages: vec![message("t", "1", "x")] };
+    for request in [cluster::request(send(), PATIENCE), by("app", send())] {
+        let answer = client.send_message(as_peer(request, group_id)).await.unwrap();
+        assert_eq!(code(&answer.get_ref().status), Code::Unauthorized);
+    }
+
+    // The service that believes what it is told about a caller is on the peer port only.
+    let config = &cluster.configs[0];
+    for (address, expected) in
+        [(&config.client_listen, Grpc::Unimplemented), (&config.peer_listen, Grpc::Ok)]
+    {
+        let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
+        let mut relay = RelayClient::new(endpoint.connect().await.unwrap());
+        let request = as_peer(by("app", wire::ChangedGroups::default()), group_id);
+        let answer = relay.notify_members(request).await;
+        assert_eq!(answer.err().map_or(Grpc::Ok, |status| status.code()), expected, "{address}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

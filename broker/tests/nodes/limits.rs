@@ -85,6 +85,29 @@ async fn a_field_that_is_too_long_is_refused_with_its_code() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn settings_with_huge_topic_names_are_refused_and_not_kept() {
+    // Less than a request may have: it is the name that is refused.
+    const NAME_BYTES: usize = 512 << 10;
+    let cluster = Cluster::start(1).await;
+    let mut client = cluster.client(0).await;
+    for number in 0..20 {
+        let topics = vec![resource(&format!("{number}{}", "A".repeat(NAME_BYTES)))];
+        let publishing = v2::Publishing { topics, ..Default::default() };
+        let pub_sub = Some(v2::settings::PubSub::Publishing(publishing));
+        let settings = v2::Settings { pub_sub, ..Default::default() };
+        let command = Some(v2::telemetry_command::Command::Settings(settings));
+        let commands = tokio_stream::iter([v2::TelemetryCommand { status: None, command }]);
+        let mut answers = client.telemetry(request(commands, PATIENCE)).await.unwrap().into_inner();
+        let status = answers.message().await.unwrap_err();
+        assert_eq!(status.code(), tonic::Code::InvalidArgument, "{status}");
+        assert!(status.message().contains("topics.name has"), "{status}");
+    }
+    assert!(memory_bytes(&cluster, 0, "clients").await < NAME_BYTES);
+    let freed = async { while memory_bytes(&cluster, 0, "requests").await >= NAME_BYTES {} };
+    tokio::time::timeout(PATIENCE, freed).await.expect("the memory was not given back");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn large_sends_that_wait_for_a_leader_are_limited_in_bytes() {
     let mut cluster = Cluster::start(3).await;
     let follower = (cluster.leader().await + 1) % 3;
@@ -179,7 +202,7 @@ async fn a_client_that_reads_no_answers_gets_no_more_and_others_do() {
     });
     let _unread: JoinSet<_> = pulls.collect();
     for node in [follower, leader] {
-        let full = async { while answer_bytes(&cluster, node).await < 32 << 20 {} };
+        let full = async { while memory_bytes(&cluster, node, "answers").await < 32 << 20 {} };
         tokio::time::timeout(PATIENCE, full).await.expect("there are not that many answers");
     }
     for number in 0..100 {
@@ -189,12 +212,11 @@ async fn a_client_that_reads_no_answers_gets_no_more_and_others_do() {
     }
 }
 
-/// What the answers take in memory that a node has not sent.
-async fn answer_bytes(cluster: &Cluster, node: usize) -> usize {
+/// What one component of a node takes in memory.
+async fn memory_bytes(cluster: &Cluster, node: usize, component: &str) -> usize {
+    let label = format!(r#"component="{component}""#);
     let page = cluster.http_get(node, "/metrics").await;
-    let is_it = |line: &&str| {
-        line.starts_with("raftmq_memory_bytes") && line.contains(r#"component="answers""#)
-    };
+    let is_it = |line: &&str| line.starts_with("raftmq_memory_bytes") && line.contains(&label);
     let line = page.lines().find(is_it).unwrap();
     line.rsplit(' ').next().unwrap().parse().unwrap()
 }

@@ -145,7 +145,11 @@ impl Client {
 
     /// Ids of those who share the queues of the group.
     async fn members(&mut self) -> String {
-        let group = [("consumerGroup", "g".to_owned())];
+        self.members_of("g").await
+    }
+
+    async fn members_of(&mut self, group: &str) -> String {
+        let group = [("consumerGroup", group.to_owned())];
         let listed = self.ask(codes::GET_CONSUMER_LIST_BY_GROUP, &group, "").await;
         String::from_utf8(listed.body.to_vec()).unwrap()
     }
@@ -409,6 +413,34 @@ async fn a_client_that_gives_itself_another_id_is_one_member() {
             }
             assert!(since.elapsed() < PATIENCE, "{members}");
             tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_is_in_several_groups_and_every_node_names_the_same_members() {
+    let cluster = Cluster::start(3).await;
+    cluster.create("t", "g").await;
+    cluster.create("u", "h").await;
+    let mut clients = Vec::new();
+    let joining = [("a", vec!["g", "h"]), ("b", vec!["g"]), ("c", vec!["h"])];
+    for (node, (id, groups)) in joining.into_iter().enumerate() {
+        let mut client = Client(TcpStream::connect(cluster.address(node)).await.unwrap());
+        let consumers = Vec::from_iter(groups.iter().map(|name| json!({ "groupName": name })));
+        let heartbeat = json!({ "clientID": id, "consumerDataSet": consumers }).to_string();
+        assert_eq!(client.ask(codes::HEART_BEAT, &[], heartbeat).await.code, codes::SUCCESS);
+        clients.push(client);
+    }
+    let since = Instant::now();
+    for (group, ids) in [("g", ["a", "b"]), ("h", ["a", "c"])] {
+        let expected = json!({ "consumerIdList": ids }).to_string();
+        // A follower tells the leader of a heartbeat after it has answered.
+        while clients[0].members_of(group).await != expected {
+            assert!(since.elapsed() < PATIENCE, "group {group} is not {ids:?}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        for client in &mut clients {
+            assert_eq!(client.members_of(group).await, expected);
         }
     }
 }
