@@ -44,7 +44,8 @@ impl Step<'_> {
         let quota = state::lite_subscriptions_max(group);
         let subscribed =
             state.consumptions.get(&ids).and_then(|it| it.lite.of_client(&command.client_id));
-        let before = subscribed.cloned().unwrap_or_default();
+        let none = BTreeSet::new();
+        let before = subscribed.unwrap_or(&none);
         let added: BTreeSet<&String> = command.added.iter().collect();
         let new = new_names(topic, &command.added);
         let known: BTreeSet<u32> = added.iter().filter_map(|name| topic.lite.id(name)).collect();
@@ -54,7 +55,8 @@ impl Step<'_> {
             false => removed.filter(|id| before.contains(id)).collect(),
         };
         removed.retain(|id| !known.contains(id));
-        let count = before.union(&known).count() - removed.len() + new.len();
+        let kept: BTreeSet<u32> = known.iter().copied().filter(|id| before.contains(id)).collect();
+        let count = before.len() + known.len() - kept.len() - removed.len() + new.len();
         if count > quota as usize && count > before.len() {
             return Err(Rejection::TooManyLiteSubscriptions { count, quota });
         }
@@ -66,7 +68,7 @@ impl Step<'_> {
         let mut displaced = Vec::new();
         for name in added {
             let id = state.topics.get(&ids.1).and_then(|topic| topic.lite.id(name));
-            let Some(queue_id) = id.filter(|id| !before.contains(id)) else { continue };
+            let Some(queue_id) = id.filter(|id| !kept.contains(id)) else { continue };
             if exclusive {
                 let others = state.consumption(ids).lite.subscribers(queue_id).cloned();
                 let others: Vec<_> = others.collect();
