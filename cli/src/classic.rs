@@ -141,7 +141,7 @@ impl Cluster {
             // Brokers answer only some of these requests.
             Err(error) if error.is(codes::REQUEST_CODE_NOT_SUPPORTED) => {
                 Err(CallError::Impossible(format!(
-                    "{} is no name server: give the address of one",
+                    "{} is not a name server: give the address of one",
                     self.name_server
                 )))
             }

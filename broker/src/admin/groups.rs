@@ -116,7 +116,7 @@ fn check_backoff(backoff: Option<&wire::Backoff>) -> Result<(), Status> {
         return refuse(format!("a backoff of {longest_ms} ms is longer than {DELAY_MAX_MS} ms"));
     }
     if delays_ms.is_empty() {
-        // Not the other way round: the comparison fails for what is no number.
+        // Not the other way round: the comparison fails for NaN.
         let grows = *multiplier >= 1.0 && multiplier.is_finite();
         return match (1..=*max_ms).contains(initial_ms) && grows {
             true => Ok(()),

@@ -149,7 +149,7 @@ impl AdminService {
             return Err(Status::unavailable("leadership has just moved: try again"));
         }
         let leader = self.node.to_peer(&address).ok_or_else(|| {
-            Status::unavailable(format!("{address:?}, where the leader is, is no address"))
+            Status::unavailable(format!("the leader's address {address:?} is invalid"))
         })?;
         Ok(Some(AdminClient::new(leader).max_decoding_message_size(ANSWER_BYTES_MAX)))
     }

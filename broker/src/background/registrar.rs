@@ -72,7 +72,7 @@ async fn register(node: &Node, name_server: &str, was_refused: &mut bool) -> Res
         definitions::catch_up(node).await?;
     }
     let client = node.registry(name_server);
-    let mut client = client.ok_or_else(|| "that is no address".to_owned())?;
+    let mut client = client.ok_or_else(|| "the address is invalid".to_owned())?;
     let before = *was_refused;
     let with = |route| GroupRoute { was_refused: before, ..route };
     let mut answer = tell(&mut client, with(node.route_without_topics())).await?;

@@ -67,7 +67,7 @@ use crate::node::memory::MESSAGE_BYTES;
 use crate::node::memory::too_many_answers;
 use crate::node::memory::too_many_bytes;
 
-/// Bytes of a request that is no message.
+/// Bytes of a request other than a message.
 const JSON_BYTES_MAX: usize = 1 << 20;
 /// Bytes of a request or an answer, as protobuf.
 const ENCODED_BYTES_MAX: usize = 8 << 20;

@@ -60,7 +60,7 @@ struct Channels {
 }
 
 impl Node {
-    /// The node with this peer address. `None`: that is no address.
+    /// The node with this peer address. `None`: the address is invalid.
     pub(crate) fn peer(&self, address: &str) -> Option<Peer> {
         let client = RelayClient::new(self.to_peer(address)?);
         Some(client.max_decoding_message_size(PEER_MESSAGE_BYTES_MAX))
@@ -91,7 +91,8 @@ impl Node {
         address: &str,
         timeout: Duration,
     ) -> Result<wire::NodeStatusResponse, String> {
-        let channel = self.peers.channel(address).ok_or_else(|| "that is no address".to_owned())?;
+        let channel =
+            self.peers.channel(address).ok_or_else(|| "the address is invalid".to_owned())?;
         let mut client = PeerClient::new(channel);
         let request = in_time(timeout, wire::NodeStatusRequest {});
         match tokio::time::timeout(timeout, client.node_status(request)).await {

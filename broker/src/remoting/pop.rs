@@ -105,7 +105,7 @@ async fn ask_broker_groups(
     consumer_group: &str,
 ) -> Result<Vec<String>, Status> {
     let client = node.name_server(name_server).map(MessagingServiceClient::new);
-    let mut client = client.ok_or_else(|| Status::invalid_argument("that is no address"))?;
+    let mut client = client.ok_or_else(|| Status::invalid_argument("the address is invalid"))?;
     let resource = |name: &str| Some(v2::Resource { name: name.to_owned(), ..Default::default() });
     let (topic, group) = (resource(topic), resource(consumer_group));
     let mut ask = Request::new(v2::QueryAssignmentRequest { topic, group, endpoints: None });

@@ -144,7 +144,7 @@ fn batch(request: &Frame) -> Result<Vec<Batched>, Refused> {
         return Err(Refused::new(codes::MESSAGE_ILLEGAL, text));
     }
     let messages = record::decode_batch(request.body.clone());
-    messages.ok_or_else(|| malformed("the body is no batch of messages"))
+    messages.ok_or_else(|| malformed("the body is not a valid batch of messages"))
 }
 
 /// Checks compressed bodies, and where messages come from: what a consumer sends to the retries of its group comes from a
@@ -188,7 +188,7 @@ fn from_client(
         properties: &sent.properties,
         flag: sent.flag,
         system_flag: header.number("sysFlag", "f") as i32,
-        // RocketMQ accepts every number here: one that is no valid time is left out.
+        // RocketMQ accepts every number here: an invalid time is left out.
         born_ms: u64::try_from(born_ms).ok().filter(|it| (1..=TIME_MS_MAX).contains(it)),
         retries: u32::try_from(header.number("reconsumeTimes", "j")).unwrap_or(0),
         is_dead_letter,

@@ -70,7 +70,7 @@ const STALLED_MAX: Duration = Duration::from_secs(30);
 const ANSWER_WITHIN: Duration = Duration::from_millis(2_450);
 /// The same for a lock of queues, for which they wait for 1 s.
 const LOCKED_WITHIN: Duration = Duration::from_millis(850);
-/// Bytes of a request that is no send.
+/// Bytes of a request other than a send.
 const SMALL_REQUEST_BYTES_MAX: usize = 1 << 20;
 /// Bytes of what a client answers: the stacks of its threads, if it has many.
 const CLIENT_ANSWER_BYTES_MAX: usize = 2 << 20;

@@ -90,7 +90,7 @@ pub(super) async fn ask<C: Call>(
     caller: &Caller,
     call: &C,
 ) -> Result<Result<C::Answer, Failure>, Status> {
-    let no_address = || Status::unavailable(format!("{peer_address:?} is no address"));
+    let no_address = || Status::unavailable(format!("the address {peer_address:?} is invalid"));
     let encoded = Bytes::from(encode(call)?);
     if call.shares_stream() && encoded.len() <= STREAMED_BYTES_MAX {
         let stream = node.call_stream(peer_address).ok_or_else(no_address)?;

@@ -184,7 +184,7 @@ pub(crate) fn checked(policy: wire::Policy) -> Result<wire::Policy, String> {
         let mut names = Action::EACH.iter().map(|it| it.name()).chain([ALL]);
         let known = names.find(|name| name.eq_ignore_ascii_case(&text));
         let known = known.ok_or_else(|| {
-            format!("{text:?} is no action; there are All, Pub, Sub, Create, Update, Delete, Get and List")
+            format!("{text:?} is not an action; there are All, Pub, Sub, Create, Update, Delete, Get and List")
         });
         known.map(str::to_owned)
     };
@@ -199,7 +199,9 @@ pub(crate) fn checked(policy: wire::Policy) -> Result<wire::Policy, String> {
         ));
     }
     if let Some(wrong) = policy.source_ips.iter().find(|it| parse_network(it).is_none()) {
-        return Err(format!("{wrong:?} is no address or network; write 10.1.2.3 or 10.0.0.0/8"));
+        return Err(format!(
+            "{wrong:?} is not an address or network; write 10.1.2.3 or 10.0.0.0/8"
+        ));
     }
     Ok(wire::Policy {
         resource,
@@ -220,7 +222,7 @@ pub(crate) fn checked_resource(text: &str) -> Result<String, String> {
             Ok(format!("{of_type}:{name}"))
         }
         _ => Err(format!(
-            "{text:?} is no resource; write Topic:NAME, Group:NAME or Cluster:NAME, with * at the end of a prefix, or *"
+            "{text:?} is not a resource; write Topic:NAME, Group:NAME or Cluster:NAME, with * at the end of a prefix, or *"
         )),
     }
 }

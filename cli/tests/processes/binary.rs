@@ -589,7 +589,7 @@ fn consumers_go_on_in_the_other_cluster_of_a_mirror_that_was_killed() {
     }
     let broker = format!("127.0.0.1:{}", one + 100);
     let refused = raftmq(&["mirror", &broker, &addresses[1]]);
-    assert!(refused.err().contains("is no name server"), "{}", refused.err());
+    assert!(refused.err().contains("is not a name server"), "{}", refused.err());
     let killed = mirror();
     wait_for(&|| bodies(&other_admin(peek).out()) == numbers(1..=6));
     wait_for(&|| {

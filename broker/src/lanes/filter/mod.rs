@@ -43,7 +43,7 @@ impl Filter {
     /// everything.
     ///
     /// # Errors
-    /// An expression that names no tag, or that is no condition.
+    /// An expression that names no tag, or that is not a condition.
     pub fn parse(filter_type: FilterType, text: &str) -> Result<Self, Refusal> {
         if filter_type == FilterType::Sql {
             // As it was sent, so that a column in an error is one of what its author sees.

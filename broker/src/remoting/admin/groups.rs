@@ -206,7 +206,7 @@ fn of(group: &wire::GroupRecord) -> Value {
     config
 }
 
-/// See [`RetryPolicy`]. `None`: the multiplier is no whole number. The tools know only those, and would write back a wrong
+/// See [`RetryPolicy`]. `None`: the multiplier is not a whole number. The tools know only those, and would write back a wrong
 /// one.
 fn retry_policy(backoff: &wire::Backoff) -> Option<Value> {
     let wire::Backoff { delays_ms, initial_ms, max_ms, multiplier } = backoff;

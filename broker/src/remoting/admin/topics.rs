@@ -103,7 +103,7 @@ fn message_types(attributes: &str) -> Result<Vec<i32>, Refused> {
         Some("FIFO") => vec![Fifo],
         Some("DELAY") => vec![Delay],
         Some("TRANSACTION") => vec![Transaction],
-        Some(other) => return Err(malformed(format!("{other} is no type of messages"))),
+        Some(other) => return Err(malformed(format!("the message type {other} is unknown"))),
     };
     Ok(types.into_iter().map(i32::from).collect())
 }

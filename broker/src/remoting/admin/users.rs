@@ -71,7 +71,7 @@ struct Policy {
 
 /// The error does not quote the body, which contains a secret key.
 fn parse(request: &Frame) -> Result<User, Refused> {
-    serde_json::from_slice(&request.body).map_err(|_| malformed("the body is no user"))
+    serde_json::from_slice(&request.body).map_err(|_| malformed("the body is not a valid user"))
 }
 
 /// Asked of each broker name in turn: the first creates it.
@@ -168,7 +168,11 @@ pub(super) async fn put_policies(
         let deny = match it.decision.as_str() {
             text if text.eq_ignore_ascii_case("Deny") => true,
             text if text.eq_ignore_ascii_case("Allow") => false,
-            text => return Err(malformed(format!("{text:?} is no decision: write Allow or Deny"))),
+            text => {
+                return Err(malformed(format!(
+                    "the decision {text:?} is unknown: write Allow or Deny"
+                )));
+            }
         };
         let Policy { resource, actions, source_ips, .. } = it;
         Ok(wire::Policy { resource, actions, source_ips: source_ips.unwrap_or_default(), deny })
