@@ -104,9 +104,9 @@ pub(super) async fn purge(
 ) -> Result<wire::DeadLettersResponse, Status> {
     let Some(dead) = dead_letters(node, &request)? else { return Ok(nothing()) };
     let (topic_id, page) = (dead.topic_id, page(node, dead, &request).await?);
-    let place =
+    let position =
         |found: &Found| wire::QueueOffset { queue_id: DEAD_LETTER_QUEUE, offset: found.offset };
-    let messages: Vec<_> = page.found.iter().map(place).collect();
+    let messages: Vec<_> = page.found.iter().map(position).collect();
     let count = messages.len();
     page.carry_out(node, count, &request, || Command::Discard(wire::Discard { topic_id, messages }))
         .await

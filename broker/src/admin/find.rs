@@ -113,7 +113,7 @@ impl<'a> Search<'a> {
             if found.len() >= self.count {
                 break;
             }
-            let one = match remembered.place {
+            let one = match remembered.position {
                 Some((queue_id, _)) if !self.wants(queue_id) => continue,
                 Some((queue_id, offset)) => {
                     let entry = self.index_entry(queue_id, offset);
@@ -189,9 +189,9 @@ impl<'a> Search<'a> {
         }
         let store = self.node.raft.store();
         let (mut found, mut cut, mut failed) = (Vec::new(), false, None);
-        finding::by_key(store, self.id(), key_hash(key), KEYED_MAX, |places| {
-            cut |= places.len() >= KEYED_MAX;
-            let mut entries: Vec<(u32, u64, IndexEntry)> = places
+        finding::by_key(store, self.id(), key_hash(key), KEYED_MAX, |positions| {
+            cut |= positions.len() >= KEYED_MAX;
+            let mut entries: Vec<(u32, u64, IndexEntry)> = positions
                 .into_iter()
                 .filter(|(queue_id, _)| self.wants(*queue_id))
                 .filter_map(|(queue_id, offset)| {
@@ -296,7 +296,7 @@ impl<'a> Search<'a> {
             offset: Some(offset),
             since_ms: entry.stored_ms,
             groups: self.groups(queue_id, offset, entry.message_group_hash),
-            copies: copies.iter().map(|copy| self.place(copy)).collect(),
+            copies: copies.iter().map(|copy| self.position(copy)).collect(),
             ..Default::default()
         }))
     }
@@ -320,13 +320,13 @@ impl<'a> Search<'a> {
         Ok(Some(message))
     }
 
-    fn place(&self, place: &QueuePosition) -> wire::MessagePlace {
+    fn position(&self, position: &QueuePosition) -> wire::MessagePlace {
         let state = self.node.state.read();
-        let topic = state.topics.get(&place.topic_id);
+        let topic = state.topics.get(&position.topic_id);
         wire::MessagePlace {
             topic: topic.map_or_else(String::new, |topic| topic.record.name.clone()),
-            queue_id: place.queue_id,
-            offset: place.offset,
+            queue_id: position.queue_id,
+            offset: position.offset,
         }
     }
 
@@ -381,9 +381,9 @@ fn has_key(found: &wire::FoundMessage, key: &str) -> bool {
 /// came into its queue when it was sent is not found as the copy of another.
 pub(super) fn copies(node: &Node, at: (u32, u32, u64), entry: &IndexEntry) -> Vec<QueuePosition> {
     let store = node.raft.store();
-    let places = finding::moved_of(store, entry.log_index).into_iter();
-    places
-        .filter(|place| *place != at)
+    let positions = finding::moved_of(store, entry.log_index).into_iter();
+    positions
+        .filter(|position| *position != at)
         .filter_map(|(topic_id, queue_id, offset)| {
             let entry = state::index_entry(store, topic_id, queue_id, offset)?;
             Some(QueuePosition { topic_id, queue_id, offset, entry })

@@ -72,18 +72,19 @@ fn read(
             let topic = &request.topic;
             Status::not_found(format!("queue {queue_id} of {topic} has no message at {offset}"))
         })?;
-    let place = QueuePosition { topic_id, queue_id, offset, entry };
+    let position = QueuePosition { topic_id, queue_id, offset, entry };
     let message_id = node.read(&entry).map_err(|error| failed(&error))?.into_message().message_id;
-    let sent = sent(node, &names, &place)?;
-    let mut places = find::copies(node, (topic_id, queue_id, offset), &entry);
-    places.push(place);
-    if let Some(place) = &sent.place
-        && !places.iter().any(|known| known.is(place))
+    let sent = sent(node, &names, &position)?;
+    let mut positions = find::copies(node, (topic_id, queue_id, offset), &entry);
+    positions.push(position);
+    if let Some(position) = &sent.position
+        && !positions.iter().any(|known| known.is(position))
     {
-        places.push(*place);
+        positions.push(*position);
     }
-    let from = places.iter().map(|place| place.entry.enqueued_index()).min().unwrap_or_default();
-    let mut history = History::new(names, message_id.as_bytes(), places);
+    let from =
+        positions.iter().map(|position| position.entry.enqueued_index()).min().unwrap_or_default();
+    let mut history = History::new(names, message_id.as_bytes(), positions);
     history.begin(sent.event);
     scan(node, from, history)
 }
@@ -92,17 +93,17 @@ fn read(
 struct Sent {
     event: wire::HistoryEvent,
     /// Where it came into a queue with that, if it is there still.
-    place: Option<QueuePosition>,
+    position: Option<QueuePosition>,
 }
 
 /// Finds the send behind an index entry; its record may have been carried since.
-fn sent(node: &Node, names: &Names, place: &QueuePosition) -> Result<Sent, Status> {
-    let mut at = (place.entry.log_index, place.entry.offset);
+fn sent(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sent, Status> {
+    let mut at = (position.entry.log_index, position.entry.offset);
     let event = |kind: Kind| wire::HistoryEvent { kind: kind.into(), ..Default::default() };
     loop {
         let Some((time_ms, commands)) = commands_at(node, at.0)? else {
             let event = wire::HistoryEvent { log_index: at.0, ..event(Kind::Stored) };
-            return Ok(Sent { event, place: None });
+            return Ok(Sent { event, position: None });
         };
         let mut carried_from = None;
         for command in commands {
@@ -112,11 +113,11 @@ fn sent(node: &Node, names: &Names, place: &QueuePosition) -> Result<Sent, Statu
                     else {
                         continue;
                     };
-                    let place = first_place(node, send.topic_id, at, place);
+                    let position = first_position(node, send.topic_id, at, position);
                     let mut stored =
                         wire::HistoryEvent { log_index: at.0, time_ms, ..event(Kind::Stored) };
-                    stored.place = Some(match &place {
-                        Some(place) => names.place(place),
+                    stored.place = Some(match &position {
+                        Some(position) => names.position(position),
                         None => wire::MessagePlace {
                             topic: names.topic(send.topic_id),
                             queue_id: message.queue_id,
@@ -128,7 +129,7 @@ fn sent(node: &Node, names: &Names, place: &QueuePosition) -> Result<Sent, Statu
                         Release::At(due_ms) => stored.until_ms = due_ms,
                         Release::OnCommit(_) => stored.half = true,
                     }
-                    return Ok(Sent { event: stored, place });
+                    return Ok(Sent { event: stored, position });
                 }
                 Command::Carry(carry) => {
                     let carried = carry.records.iter().find(|it| it.record_offset == at.1);
@@ -144,9 +145,9 @@ fn sent(node: &Node, names: &Names, place: &QueuePosition) -> Result<Sent, Statu
     }
 }
 
-/// Where a message lies that came into its queue when it was sent: this is its place, or the one of
+/// Where a message lies that came into its queue when it was sent: this is its position, or the one of
 /// which this is a copy.
-fn first_place(
+fn first_position(
     node: &Node,
     topic_id: u32,
     (log_index, record_offset): (u64, u32),

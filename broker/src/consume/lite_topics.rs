@@ -98,7 +98,7 @@ pub(crate) struct SubscribeLite {
     pub(crate) start: Option<Start>,
 }
 
-/// A place in a lite topic.
+/// A position in a lite topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Start {
     Begin,

@@ -242,7 +242,7 @@ pub(super) async fn commit_soon(
     Ok(())
 }
 
-/// A place in a queue.
+/// A position in a queue.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum Position {
     Begin,
@@ -251,7 +251,7 @@ pub(crate) enum Position {
     Time(u64),
 }
 
-/// The offset of a place in a queue.
+/// The offset of a position in a queue.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct QueryOffset {
     pub(crate) topic: String,

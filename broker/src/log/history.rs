@@ -58,11 +58,11 @@ impl Names {
         self.topics.get(&id).cloned().unwrap_or_else(|| format!("(deleted topic {id})"))
     }
 
-    pub(crate) fn place(&self, place: &QueuePosition) -> wire::MessagePlace {
+    pub(crate) fn position(&self, position: &QueuePosition) -> wire::MessagePlace {
         wire::MessagePlace {
-            topic: self.topic(place.topic_id),
-            queue_id: place.queue_id,
-            offset: place.offset,
+            topic: self.topic(position.topic_id),
+            queue_id: position.queue_id,
+            offset: position.offset,
         }
     }
 }
@@ -75,8 +75,8 @@ const EVENTS_MAX: usize = 2_000;
 pub(crate) struct History {
     names: Names,
     message_id: Vec<u8>,
-    places: Vec<QueuePosition>,
-    /// By position in `places` and group id.
+    positions: Vec<QueuePosition>,
+    /// By index in `positions` and group id.
     tracks: BTreeMap<(usize, u32), Track>,
     events: Vec<wire::HistoryEvent>,
     /// As in the state: it never goes back.
@@ -85,7 +85,7 @@ pub(crate) struct History {
     log_index: u64,
 }
 
-/// How far a group is with the message in one place.
+/// How far a group is with the message at one position.
 #[derive(Debug, Default)]
 struct Track {
     /// `None`: not known.
@@ -94,12 +94,12 @@ struct Track {
 }
 
 impl History {
-    /// `places` are all index entries of the message.
-    pub(crate) fn new(names: Names, message_id: &[u8], places: Vec<QueuePosition>) -> Self {
+    /// `positions` are all index entries of the message.
+    pub(crate) fn new(names: Names, message_id: &[u8], positions: Vec<QueuePosition>) -> Self {
         Self {
             names,
             message_id: message_id.to_vec(),
-            places,
+            positions,
             tracks: BTreeMap::new(),
             events: Vec::new(),
             time_ms: 0,
@@ -146,40 +146,42 @@ impl History {
         }
     }
 
-    /// The places at which the message arrived with this entry, other than by being sent.
+    /// The positions at which the message arrived with this entry, other than by being sent.
     fn came_into_queues(&mut self, commands: &[(u64, Command)]) {
-        let arrived = |place: &&QueuePosition| place.entry.requeued_index == Some(self.log_index);
-        let arrived: Vec<QueuePosition> = self.places.iter().filter(arrived).copied().collect();
-        for place in arrived {
+        let arrived =
+            |position: &&QueuePosition| position.entry.requeued_index == Some(self.log_index);
+        let arrived: Vec<QueuePosition> = self.positions.iter().filter(arrived).copied().collect();
+        for position in arrived {
             let redriven_from = commands.iter().find_map(|(_, command)| match command {
                 Command::Redrive(redrive) => {
-                    let here = redrive.messages.iter().any(|it| it.to_topic_id == place.topic_id);
+                    let here =
+                        redrive.messages.iter().any(|it| it.to_topic_id == position.topic_id);
                     here.then_some(redrive.topic_id)
                 }
                 _ => None,
             });
             let committed = commands.iter().any(|(_, command)| {
                 matches!(command, Command::EndTransaction(end)
-                    if end.topic_id == place.topic_id && end.transaction_id == self.message_id)
+                    if end.topic_id == position.topic_id && end.transaction_id == self.message_id)
             });
             let kind = match redriven_from {
-                _ if place.entry.dead_letter => Kind::BecameDeadLetter,
+                _ if position.entry.dead_letter => Kind::BecameDeadLetter,
                 Some(_) => Kind::Redriven,
                 None if committed => Kind::Committed,
                 None => Kind::Due,
             };
-            let event = self.event(kind, &place);
+            let event = self.event(kind, &position);
             self.events.push(event);
         }
     }
 
     fn checkout(&mut self, nonce: u64, checkout: &wire::Checkout) {
-        for (at, place) in self.places.clone().into_iter().enumerate() {
-            if place.topic_id != checkout.topic_id {
+        for (at, position) in self.positions.clone().into_iter().enumerate() {
+            if position.topic_id != checkout.topic_id {
                 continue;
             }
-            for part in checkout.queues.iter().filter(|part| part.queue_id == place.queue_id) {
-                self.part_of_checkout(nonce, checkout, part, at, &place);
+            for part in checkout.queues.iter().filter(|part| part.queue_id == position.queue_id) {
+                self.part_of_checkout(nonce, checkout, part, at, &position);
             }
         }
     }
@@ -191,9 +193,9 @@ impl History {
         checkout: &wire::Checkout,
         part: &wire::QueueCheckout,
         at: usize,
-        place: &QueuePosition,
+        position: &QueuePosition,
     ) {
-        let (time_ms, offset) = (self.time_ms, place.offset);
+        let (time_ms, offset) = (self.time_ms, position.offset);
         let track = self.tracks.entry((at, checkout.group_id)).or_default();
         let mut happened = Vec::new();
         let handover = Handover { command: checkout, nonce, time_ms };
@@ -328,9 +330,9 @@ impl History {
         until_ms: u64,
     ) {
         let group = self.names.group(group_id);
-        let place = self.places.get(at).map(|place| self.names.place(place));
+        let position = self.positions.get(at).map(|position| self.names.position(position));
         let of_this =
-            |event: &&mut wire::HistoryEvent| event.group == group && event.place == place;
+            |event: &&mut wire::HistoryEvent| event.group == group && event.place == position;
         if let Some(last) = self.events.iter_mut().rev().find(of_this)
             && last.kind() == Kind::Renewed
         {
@@ -368,19 +370,19 @@ impl History {
     }
 
     fn reset_offset(&mut self, reset: &wire::SetOffsets) {
-        for (at, place) in self.places.clone().into_iter().enumerate() {
-            if place.topic_id != reset.topic_id {
+        for (at, position) in self.positions.clone().into_iter().enumerate() {
+            if position.topic_id != reset.topic_id {
                 continue;
             }
-            for queue in reset.queues.iter().filter(|queue| queue.queue_id == place.queue_id) {
+            for queue in reset.queues.iter().filter(|queue| queue.queue_id == position.queue_id) {
                 let track = self.tracks.entry((at, reset.group_id)).or_default();
-                let passed = track.cursor.is_some_and(|cursor| cursor > place.offset);
+                let passed = track.cursor.is_some_and(|cursor| cursor > position.offset);
                 let goes_back = track.cursor.is_some_and(|cursor| cursor > queue.offset);
                 let is_out = track.delivery.as_ref().is_some_and(|it| !it.is_free(self.time_ms));
                 let stays = reset.is_commit && !goes_back && is_out;
                 let forgotten = !stays && track.delivery.take().is_some();
                 track.cursor = Some(queue.offset);
-                if forgotten || passed != (queue.offset > place.offset) {
+                if forgotten || passed != (queue.offset > position.offset) {
                     self.push(at, reset.group_id, |event| wire::HistoryEvent {
                         kind: Kind::OffsetReset.into(),
                         cursor: queue.offset,
@@ -393,8 +395,8 @@ impl History {
 
     /// What is known of the delivery that a receipt speaks of, whatever its nonce.
     fn track(&mut self, receipt: &wire::Receipt) -> Option<(usize, &mut Track)> {
-        let at = self.places.iter().position(|place| {
-            (place.topic_id, place.queue_id, place.offset)
+        let at = self.positions.iter().position(|position| {
+            (position.topic_id, position.queue_id, position.offset)
                 == (receipt.topic_id, receipt.queue_id, receipt.offset)
         })?;
         Some((at, self.tracks.get_mut(&(at, receipt.group_id))?))
@@ -406,20 +408,20 @@ impl History {
         group_id: u32,
         fill: impl FnOnce(wire::HistoryEvent) -> wire::HistoryEvent,
     ) {
-        let Some(place) = self.places.get(at) else { return };
+        let Some(position) = self.positions.get(at) else { return };
         let event = wire::HistoryEvent {
             group: self.names.group(group_id),
-            ..self.event(Kind::Stored, place)
+            ..self.event(Kind::Stored, position)
         };
         self.events.push(fill(event));
     }
 
-    fn event(&self, kind: Kind, place: &QueuePosition) -> wire::HistoryEvent {
+    fn event(&self, kind: Kind, position: &QueuePosition) -> wire::HistoryEvent {
         wire::HistoryEvent {
             kind: kind.into(),
             log_index: self.log_index,
             time_ms: self.time_ms,
-            place: Some(self.names.place(place)),
+            place: Some(self.names.position(position)),
             ..Default::default()
         }
     }
@@ -443,8 +445,8 @@ mod tests {
             dead_letter: false,
             requeued_index: None,
         };
-        let place = QueuePosition { topic_id: IDS.1, queue_id: 0, offset: 5, entry };
-        History::new(Names::default(), b"id", vec![place])
+        let position = QueuePosition { topic_id: IDS.1, queue_id: 0, offset: 5, entry };
+        History::new(Names::default(), b"id", vec![position])
     }
 
     fn checkout(part: wire::QueueCheckout, visible_at_ms: u64, renew: &str) -> Command {

@@ -236,14 +236,14 @@ pub(super) fn record(
     topic_id: u32,
     placed: &Placed,
 ) -> record::Record {
-    let place = PhysicalOffset {
+    let position = PhysicalOffset {
         is_retry: topic.starts_with(names::RETRY_PREFIX),
         ..PhysicalOffset::new(topic_id, placed.queue_id, placed.offset)
     };
     let at = At {
         topic,
         queue_id: ClientQueue::of(placed.queue_id).id,
-        physical_offset: place.number(),
+        physical_offset: position.number(),
         node: session.local_address,
         cluster: &session.service.node.config.cluster,
     };
@@ -262,23 +262,23 @@ pub(super) async fn give_back(
     request: &Frame,
 ) -> Result<Frame, Refused> {
     let group = request.text("group").to_owned();
-    let place = request.number("offset").and_then(PhysicalOffset::parse);
-    let place = place.ok_or_else(|| malformed("the offset names no message"))?;
+    let position = request.number("offset").and_then(PhysicalOffset::parse);
+    let position = position.ok_or_else(|| malformed("the offset names no message"))?;
     let give_back = GiveBack {
         // What comes from the retries is given back under the name of its first topic.
-        topic: match place.is_retry {
+        topic: match position.is_retry {
             true => names::retry_topic(&group),
             false => request.text("originTopic").to_owned(),
         },
         group,
-        queue_id: place.queue_id,
-        offset: place.offset,
+        queue_id: position.queue_id,
+        offset: position.offset,
         delay_level: request.number("delayLevel").unwrap_or(0) as i32,
         retries_max: request.number("maxReconsumeTimes").and_then(|max| u32::try_from(max).ok()),
     };
     // A topic that was deleted and made anew has other messages at the same offsets.
-    if !place.topics(&session.service.node).contains(&give_back.topic) {
-        return Err(Refusal::Unreadable(place.offset).into());
+    if !position.topics(&session.service.node).contains(&give_back.topic) {
+        return Err(Refusal::Unreadable(position.offset).into());
     }
     session.service.call(caller, &give_back).await?;
     Ok(request.response(codes::SUCCESS))
@@ -361,8 +361,8 @@ pub(super) async fn view(
     caller: &Caller,
     request: &Frame,
 ) -> Result<Frame, Refused> {
-    let place = request.number("offset").and_then(PhysicalOffset::parse);
-    let body = stored(session, caller, place, request.text("topic")).await?;
+    let position = request.number("offset").and_then(PhysicalOffset::parse);
+    let body = stored(session, caller, position, request.text("topic")).await?;
     Ok(request.response(codes::SUCCESS).with_body(body))
 }
 
@@ -370,18 +370,18 @@ pub(super) async fn view(
 pub(super) async fn stored(
     session: &Session,
     caller: &Caller,
-    place: Option<PhysicalOffset>,
+    position: Option<PhysicalOffset>,
     topic: &str,
 ) -> Result<Vec<u8>, Refused> {
-    let place = place.ok_or_else(|| malformed("the offset names no message"))?;
+    let position = position.ok_or_else(|| malformed("the offset names no message"))?;
     let topics = match topic {
-        "" => place.topics(&session.service.node),
+        "" => position.topics(&session.service.node),
         topic => vec![topic.to_owned()],
     };
     let node = &session.service.node;
     for topic in topics.into_iter().filter(|it| node.may(&caller.access, Subject::topic(it))) {
         let mut body = Vec::new();
-        encode_at(session, &topic, (place.queue_id, place.offset), &mut body).await;
+        encode_at(session, &topic, (position.queue_id, position.offset), &mut body).await;
         if !body.is_empty() {
             return Ok(body);
         }

@@ -64,14 +64,14 @@ mod tests {
     #[test]
     fn a_place_comes_back() {
         let last = (1 << OFFSET_BITS) - 1;
-        let places = [(1, 0, 0, false), (5000, 1023, last, true), (2047, 7, 1 << 40, true)];
-        for (topic_id, queue_id, offset, is_retry) in places {
-            let place =
+        let positions = [(1, 0, 0, false), (5000, 1023, last, true), (2047, 7, 1 << 40, true)];
+        for (topic_id, queue_id, offset, is_retry) in positions {
+            let position =
                 PhysicalOffset { is_retry, ..PhysicalOffset::new(topic_id, queue_id, offset) };
-            let number = place.number();
+            let number = position.number();
             assert!(number >= 0);
-            assert_eq!(PhysicalOffset::parse(number), Some(place));
-            assert_eq!((place.queue_id, place.offset), (queue_id, offset));
+            assert_eq!(PhysicalOffset::parse(number), Some(position));
+            assert_eq!((position.queue_id, position.offset), (queue_id, offset));
         }
         assert_eq!(PhysicalOffset::parse(-1), None);
     }

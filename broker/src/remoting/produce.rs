@@ -244,9 +244,9 @@ fn answer(
 ) -> Frame {
     let mut ids = String::new();
     for stored in stored {
-        let place = PhysicalOffset::new(stored.topic_id, stored.queue_id, stored.offset);
+        let position = PhysicalOffset::new(stored.topic_id, stored.queue_id, stored.offset);
         let separator = if ids.is_empty() { "" } else { "," };
-        let id = record::offset_id(session.local_address, place.number());
+        let id = record::offset_id(session.local_address, position.number());
         // Writing to a text does not fail.
         let _ = write!(ids, "{separator}{id}");
     }
@@ -305,9 +305,10 @@ pub(super) async fn end_transaction(
         // Not decided yet: it stays as it is.
         _ => return Ok(request.response(codes::SUCCESS)),
     };
-    // Clients before 5.0 name the place of the half message only, and Java clients with a namespace the topic without it.
-    let place = request.number("commitLogOffset").and_then(PhysicalOffset::parse);
-    let mut topics = place.map_or_else(Vec::new, |place| place.topics(&session.service.node));
+    // Clients before 5.0 name the position of the half message only, and Java clients with a namespace the topic without it.
+    let position = request.number("commitLogOffset").and_then(PhysicalOffset::parse);
+    let mut topics =
+        position.map_or_else(Vec::new, |position| position.topics(&session.service.node));
     let topic = request.text("topic").to_owned();
     if !topic.is_empty() && !topics.contains(&topic) {
         topics.push(topic);

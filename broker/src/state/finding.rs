@@ -21,7 +21,7 @@ use crate::state::command;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Remembered {
     /// Queue and offset; `None`: it was in no queue then.
-    pub(crate) place: Option<(u32, u64)>,
+    pub(crate) position: Option<(u32, u64)>,
     pub(crate) time_ms: u64,
     /// Set when it was delayed then.
     pub(crate) timer: Option<wire::Timer>,
@@ -38,7 +38,7 @@ pub(crate) fn by_message_id(
         .map(|value| {
             let (queue_id, offset) = (keys::u32_at(&value, 0), keys::u64_at(&value, 4));
             Remembered {
-                place: (offset != NO_OFFSET).then_some((queue_id, offset)),
+                position: (offset != NO_OFFSET).then_some((queue_id, offset)),
                 time_ms: keys::u64_at(&value, 12),
                 timer: (value.len() > 20).then(|| keys::timer_at(&value, 20)),
             }
@@ -46,23 +46,23 @@ pub(crate) fn by_message_id(
         .collect()
 }
 
-/// Calls `visit` with the places of one hour that have a key with this hash, an hour at a time and the
-/// newest first, until it breaks. An hour with more than `places_max` is not told in full.
+/// Calls `visit` with the positions of one hour that have a key with this hash, an hour at a time and the
+/// newest first, until it breaks. An hour with more than `positions_max` is not told in full.
 pub(crate) fn by_key(
     store: &StateStore,
     topic_id: u32,
     key_hash: u64,
-    places_max: usize,
+    positions_max: usize,
     mut visit: impl FnMut(Vec<(u32, u64)>) -> ControlFlow<()>,
 ) {
     for time_ms in hours(store, table::KEY) {
         let prefix = keys::key_prefix(time_ms, topic_id, key_hash);
-        let mut places = Vec::new();
+        let mut positions = Vec::new();
         store.scan(&prefix, &keys::end_of(&prefix), |key, _| {
-            places.push((keys::u32_at(key, 17), keys::u64_at(key, 21)));
-            places.len() < places_max
+            positions.push((keys::u32_at(key, 17), keys::u64_at(key, 21)));
+            positions.len() < positions_max
         });
-        if !places.is_empty() && visit(places).is_break() {
+        if !positions.is_empty() && visit(positions).is_break() {
             return;
         }
     }
@@ -81,12 +81,12 @@ pub(crate) fn newest(store: &StateStore, topic_id: u32, key: &str) -> Option<(u3
 pub(crate) fn moved_of(store: &StateStore, log_index: u64) -> Vec<(u32, u32, u64)> {
     let mut prefix = vec![table::MOVED];
     prefix.extend_from_slice(&log_index.to_be_bytes());
-    let mut places = Vec::new();
+    let mut positions = Vec::new();
     store.scan(&prefix, &keys::end_of(&prefix), |key, _| {
-        places.push((keys::u32_at(key, 9), keys::u32_at(key, 13), keys::u64_at(key, 17)));
+        positions.push((keys::u32_at(key, 9), keys::u32_at(key, 13), keys::u64_at(key, 17)));
         true
     });
-    places
+    positions
 }
 
 /// The half message of a transaction that is pending.
@@ -105,7 +105,7 @@ pub(crate) fn waiting(
     message_id: &[u8],
 ) -> Option<(wire::TimerRecord, IndexEntry)> {
     let newest = by_message_id(store, topic_id, message_id).into_iter().next()?;
-    if newest.place.is_some() {
+    if newest.position.is_some() {
         return None;
     }
     let timer = newest.timer.or_else(|| half(store, topic_id, message_id)?.timer)?;

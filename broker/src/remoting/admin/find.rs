@@ -53,21 +53,21 @@ pub(in crate::remoting) async fn messages(
         admin(session, caller).find_messages(Request::new(find)).await?.into_inner().messages;
     let found = found.iter().filter(|message| times.contains(&message.since_ms));
     // Others are in no queue now.
-    let mut places = Vec::from_iter(found.filter_map(|it| it.queue_id.zip(it.offset)));
-    if is_id && places.is_empty() && asked.number == 0 {
-        places.extend(given_back(&session.service.node, topic, &key).await);
+    let mut positions = Vec::from_iter(found.filter_map(|it| it.queue_id.zip(it.offset)));
+    if is_id && positions.is_empty() && asked.number == 0 {
+        positions.extend(given_back(&session.service.node, topic, &key).await);
     }
     let mut body = Vec::new();
     if is_id
-        && places.is_empty()
+        && positions.is_empty()
         && let Some((topic_id, placed)) = waiting(&session.service.node, topic, &key).await
         && ClientQueue::of(placed.queue_id).name == asked.number
     {
         consume::encode(session, topic, topic_id, &placed, &mut body);
     }
-    for place in places {
-        if body.len() < ANSWER_BYTES_MAX && ClientQueue::of(place.0).name == asked.number {
-            consume::encode_at(session, topic, place, &mut body).await;
+    for position in positions {
+        if body.len() < ANSWER_BYTES_MAX && ClientQueue::of(position.0).name == asked.number {
+            consume::encode_at(session, topic, position, &mut body).await;
         }
     }
     match body.is_empty() {
