@@ -3,6 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -208,6 +209,11 @@ impl Broker {
     /// Where browsers, metrics and probes are served.
     pub fn http_address(&self) -> SocketAddr {
         self.http_address
+    }
+
+    /// How often `apply` held the state lock for too long. For tests: only a debug build counts it.
+    pub fn long_write_count(&self) -> u64 {
+        self.node.state.long_write_count.load(Ordering::Relaxed)
     }
 
     /// Resolves when the group has a leader that serves.

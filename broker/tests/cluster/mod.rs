@@ -201,8 +201,12 @@ impl Cluster {
 /// A node that writes to a directory that is gone ends the process, and with it the tests beside this one.
 impl Drop for Cluster {
     fn drop(&mut self) {
+        let long_writes: u64 = self.nodes.iter().flatten().map(Broker::long_write_count).sum();
         let runtime = tokio::runtime::Handle::current();
         tokio::task::block_in_place(|| runtime.block_on(self.stop_all()));
+        if !std::thread::panicking() {
+            assert_eq!(long_writes, 0, "apply held the state lock for too long");
+        }
     }
 }
 
