@@ -131,7 +131,9 @@ async fn decide(node: &Node, waiting: &mut Waiting) -> bool {
         trim_before(node, before_log_index, trim).await;
     }
     for _ in 0..EXPIRING_TRIMS_MAX {
-        let expired = node.reading(has_expired_queues).await == Some(true);
+        // Not what expires meanwhile: under steady load that would never end.
+        let expired = node.reading(move |node| has_expired_queues(node, now_ms)).await;
+        let expired = expired == Some(true);
         if !expired || node.proposer.propose(&Command::Trim(trim(0))).await.is_err() {
             break;
         }
@@ -183,10 +185,10 @@ fn next_cut(node: &Node, before: u64) -> u64 {
     step.max(state.trimmed_before + 1).min(before)
 }
 
-/// Whether messages are older than their topic keeps them. Looks at as many queues as one trim does, which then finds in
-/// memory what it reads.
-fn has_expired_queues(node: &Node) -> bool {
-    let (store, time_ms) = (node.raft.store(), now_ms());
+/// Whether messages are older at this time than their topic keeps them. Looks at as many queues as one trim does, which then
+/// finds in memory what it reads.
+fn has_expired_queues(node: &Node, time_ms: u64) -> bool {
+    let store = node.raft.store();
     let expired = Vec::from_iter(node.state.read().expired(time_ms));
     let expired =
         expired.into_iter().filter(|ids| state::is_expired(&node.state, store, *ids, time_ms));
@@ -522,6 +524,30 @@ mod tests {
             assert_eq!(consumption.expired_count(term), 4, "group {group_id} never consumed them");
             assert_eq!(consumption.expired_count(term + 1), 0, "a restart applies entries again");
         }
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn messages_that_expire_one_after_the_other_take_one_trim_in_a_round() {
+        let (node, raft, _directory) = assemble_alone_with(|_| ()).await;
+        node.until_leading().await;
+        let (name, retention_ms) = ("t".to_owned(), 300);
+        let topic = wire::CreateTopic { name, queue_count: 1, retention_ms, ..Default::default() };
+        node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
+        let mut until_ms = u64::MAX;
+        for number in 0_u32.. {
+            let message_id = number.to_be_bytes().to_vec().into();
+            let messages = vec![NewMessage { message_id, ..Default::default() }];
+            node.proposer.propose(&Command::Send(Send { topic_id: 1, messages })).await.unwrap();
+            until_ms = until_ms.min(now_ms() + retention_ms + 10);
+            if now_ms() > until_ms {
+                break;
+            }
+        }
+        let applied = || node.raft.applied().position.unwrap().index;
+        let before = applied();
+        decide(&node, &mut Waiting::default()).await;
+        assert_eq!(applied() - before, 1);
         raft.shutdown().await;
     }
 }

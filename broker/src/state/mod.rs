@@ -715,6 +715,13 @@ pub(crate) fn first_index_entry(
     from: u64,
     to: u64,
 ) -> Option<(u64, IndexEntry)> {
+    // Usually it is there, and a scan has to seek in every file of the tables.
+    let key = keys::offset_key(table::INDEX, &[topic_id, queue_id], from);
+    if from < to
+        && let Some(value) = store.get(&key)
+    {
+        return Some((from, IndexEntry::decode(&value)));
+    }
     let mut first = None;
     index_entries(store, topic_id, queue_id, from, to, |offset, entry| {
         first = Some((offset, entry));

@@ -429,8 +429,13 @@ impl Step<'_> {
         from: u64,
         to: u64,
     ) -> Option<(u64, IndexEntry)> {
+        let (offset, entry) = state::first_index_entry(self.store, topic_id, queue_id, from, to)?;
+        let key = keys::offset_key(table::INDEX, &[topic_id, queue_id], offset);
+        if !self.written.contains_key(&key) {
+            return Some((offset, entry));
+        }
         let mut first = None;
-        self.index_entries((topic_id, queue_id), from, to, |offset, entry| {
+        self.index_entries((topic_id, queue_id), offset, to, |offset, entry| {
             first = Some((offset, entry));
             false
         });

@@ -131,7 +131,17 @@ impl Step<'_> {
     /// Drops the hours of a table that end before `before_ms` and before the window that must stay.
     fn forget(&mut self, table: u8, before_ms: u64, window_ms: u64) {
         let bucket = before_ms.min(self.time_ms.saturating_sub(window_ms)) / keys::BUCKET_MS;
-        self.batch.delete_range(&[table], &keys::key(table, &[bucket as u32]));
+        let (from, to) = ([table], keys::key(table, &[bucket as u32]));
+        let mut is_empty = true;
+        self.scan(&from, &to, |_| {
+            is_empty = false;
+            false
+        });
+        match is_empty {
+            // Most trims find nothing, and every range tombstone slows later reads of the tables.
+            true => self.batch.delete_range_of(&from, &to, &[]),
+            false => self.batch.delete_range(&from, &to),
+        }
     }
 
     /// Deletes the keys of these offsets. There are no others in `range`.
