@@ -1,15 +1,21 @@
 //! Who is at the other end of a connection, where all hosts connect from one address: told by the process
 //! that holds the socket.
 //!
-//! `/proc/net/tcp` names the socket of a pair of addresses, and `/proc/<pid>/fd` who holds it. Both
-//! can be read without root for processes of the same user.
+//! The kernel names the socket of a pair of addresses (`man sock_diag`), and `/proc/<pid>/fd` who holds it. Neither
+//! needs root for processes of the same user.
 
 use std::collections::HashMap;
+use std::io::Read;
 use std::net::{SocketAddr, SocketAddrV4};
 use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use socket2::{Domain, Socket, Type};
+
+const AF_NETLINK: i32 = 16;
+const NETLINK_SOCK_DIAG: i32 = 4;
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
 
 /// The process of each host, by name. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -25,31 +31,43 @@ impl Residents {
     /// Reads files; not for a thread that others wait for.
     pub(super) fn who(&self, near: SocketAddr, far: SocketAddr) -> Option<String> {
         let (SocketAddr::V4(near), SocketAddr::V4(far)) = (near, far) else { return None };
-        let table = std::fs::read_to_string("/proc/net/tcp").ok()?;
-        let inode = inode(&table, near, far)?;
+        let inode = inode(near, far)?;
         let residents = self.0.lock().clone();
         residents.into_iter().find(|(_, pid)| holds(*pid, inode)).map(|(host, _)| host)
     }
 }
 
-/// The inode of a socket, in the text of `/proc/net/tcp`. A socket that nobody holds has none.
-fn inode(table: &str, local: SocketAddrV4, remote: SocketAddrV4) -> Option<u64> {
-    let wanted = [hexadecimal(local), hexadecimal(remote)];
-    let of_line = |line: &str| {
-        let mut words = line.split_ascii_whitespace();
-        let is_it = words.by_ref().skip(1).take(2).eq(wanted.iter().map(String::as_str));
-        // State, queues, timer, retransmissions, user and time-out lie between.
-        if is_it { words.nth(6)?.parse().ok() } else { None }
-    };
-    table.lines().find_map(of_line).filter(|inode| *inode != 0)
+/// The inode of a socket; one that nobody holds has none. Not from `/proc/net/tcp`, which takes 5 ms to read.
+fn inode(local: SocketAddrV4, remote: SocketAddrV4) -> Option<u32> {
+    let request: [&[u8]; 13] = [
+        // `nlmsghdr`: length, type, NLM_F_REQUEST, no sequence number and sender.
+        &72_u32.to_ne_bytes(),
+        &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),
+        &1_u16.to_ne_bytes(),
+        &[0; 8],
+        // `inet_diag_req_v2`: IPv4, TCP, no extensions, any state.
+        &[2, 6, 0, 0],
+        &[0xff; 4],
+        &local.port().to_be_bytes(),
+        &remote.port().to_be_bytes(),
+        &local.ip().octets(),
+        &[0; 12],
+        &remote.ip().octets(),
+        // The rest of the address, any interface, no cookie.
+        &[0; 16],
+        &[0xff; 8],
+    ];
+    let protocol = Some(NETLINK_SOCK_DIAG.into());
+    let mut kernel = Socket::new(Domain::from(AF_NETLINK), Type::DGRAM, protocol).ok()?;
+    kernel.send(&request.concat()).ok()?;
+    // `nlmsghdr`, and `inet_diag_msg`, which ends with the inode. An error has another type.
+    let mut answer = [0_u8; 88];
+    kernel.read_exact(&mut answer).ok()?;
+    let inode = u32::from_ne_bytes(*answer.last_chunk()?);
+    (answer[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes() && inode != 0).then_some(inode)
 }
 
-/// As the kernel prints it: the address as a number in the byte order of the machine.
-fn hexadecimal(address: SocketAddrV4) -> String {
-    format!("{:08X}:{:04X}", u32::from_ne_bytes(address.ip().octets()), address.port())
-}
-
-fn holds(pid: u32, inode: u64) -> bool {
+fn holds(pid: u32, inode: u32) -> bool {
     let wanted = format!("socket:[{inode}]");
     let files = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
     files.filter_map(|file| std::fs::read_link(file.path()).ok()).any(|it| it == Path::new(&wanted))
