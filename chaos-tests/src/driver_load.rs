@@ -6,11 +6,12 @@
 //! Of a push consumer nobody knows when it asked, and it acknowledges by itself: its deliveries began at any time since
 //! its start, and the outcome of its acknowledgements is unknown.
 
+use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -18,6 +19,7 @@ use tokio::time::interval;
 use tokio_util::sync::CancellationToken;
 
 use crate::driver::{Client, Driver, in_turn};
+use crate::figures::undelivered;
 use crate::history::{self, Action, Foreign, Kind, Phase, monotonic_ns};
 
 /// From the start of a process to its first message: the slowest runtime, on a busy machine.
@@ -29,6 +31,11 @@ const CONSUMER: &str = "consumer";
 /// Threads of an application with a simple consumer, and messages that each asks for at once.
 const RECEIVERS: usize = 4;
 const BATCH: usize = 8;
+/// Names of [`Readers`].
+const BROADCAST: &str = "broadcast";
+const ORDERLY: [&str; 2] = ["one", "other"];
+/// For them to get the rest: longer than a lock lasts, with the 20 s after which a member asks for it again.
+const READ_LIMIT: Duration = Duration::from_secs(70);
 
 /// Sends at a fixed rate, whether or not earlier messages were acknowledged.
 pub struct Producer {
@@ -185,6 +192,89 @@ impl Consumer {
     }
 }
 
+/// What only classic clients have: a broadcasting consumer, and two members of a group that lock their queues.
+///
+/// They are not in the history: brokers do not know what the first has read, and the others may repeat a message when a
+/// queue moves.
+pub struct Readers(Arc<Driver>);
+
+impl Readers {
+    /// The consumer groups that must exist.
+    pub fn groups(topic: &str) -> [String; 2] {
+        ["everybody", "in-order"].map(|name| format!("{topic}-{name}"))
+    }
+
+    /// Starts them in the process of a consumer, on its topic.
+    pub async fn start(beside: &Consumer) -> anyhow::Result<Self> {
+        let (driver, topic) = (&beside.driver, &beside.topic);
+        let [everybody, in_order] = Self::groups(topic);
+        driver.consumer(BROADCAST, &everybody, topic, json!({ "kind": "broadcast" })).await?;
+        for member in ORDERLY {
+            driver.consumer(member, &in_order, topic, json!({ "kind": "orderly" })).await?;
+        }
+        Ok(Self(Arc::clone(driver)))
+    }
+
+    /// Waits until both groups have all that was acknowledged, and fails if it did not come as it must.
+    pub async fn judge(&self, sends: &[Foreign]) -> anyhow::Result<()> {
+        let begin = Instant::now();
+        ensure_once(&self.until_read(&[BROADCAST], sends, begin).await?)?;
+        ensure_one_reader(&self.until_read(&ORDERLY, sends, begin).await?)
+    }
+
+    async fn until_read(
+        &self,
+        members: &[&str],
+        sends: &[Foreign],
+        begin: Instant,
+    ) -> anyhow::Result<Vec<Value>> {
+        loop {
+            let mut events: Vec<Value> = members.iter().flat_map(|id| self.0.events(id)).collect();
+            let values: Vec<String> = in_turn(&events).into_iter().map(str::to_owned).collect();
+            let lacking = undelivered(sends, &values).len();
+            if lacking == 0 {
+                events.sort_by_key(|event| event["order"].as_u64());
+                return Ok(events);
+            }
+            ensure!(begin.elapsed() < READ_LIMIT, "{lacking} messages never came to {members:?}");
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+}
+
+/// A broadcasting consumer that lost its offset would begin again.
+fn ensure_once(events: &[Value]) -> anyhow::Result<()> {
+    let mut seen = HashSet::new();
+    for body in in_turn(events) {
+        ensure!(seen.insert(body), "{body} was broadcast twice");
+    }
+    Ok(())
+}
+
+/// Members that read in order pass over nothing, and no two hold the lock of a queue.
+///
+/// Two that do take turns, and each goes on where it stopped itself. After a lost commit, a member that gets a queue back
+/// does that, too, but not three times in a row.
+pub fn ensure_one_reader(events: &[Value]) -> anyhow::Result<()> {
+    let mut queues: HashMap<&str, (&str, u64, u32)> = HashMap::new();
+    let mut stopped_at = HashMap::new();
+    for event in events {
+        let member = event["id"].as_str().context("no member")?;
+        let queue = event["queue"].as_str().context("no queue")?;
+        let offset = event["offset"].as_u64().context("no offset")?;
+        let (reader, unread, turns) = queues.entry(queue).or_insert((member, 0, 0));
+        ensure!(offset <= *unread, "{queue}: {offset} came before {unread}");
+        *unread = (offset + 1).max(*unread);
+        let goes_on = stopped_at.insert((queue, member), offset + 1) == Some(offset);
+        if *reader != member {
+            *turns = if goes_on { *turns + 1 } else { 0 };
+            ensure!(*turns < 3, "{reader} and {member} read {queue} at the same time, at {offset}");
+            *reader = member;
+        }
+    }
+    Ok(())
+}
+
 /// One delivery and its acknowledgement, as an event of a driver tells them.
 fn received(topic: &str, group: &str, started_ns: u64, event: &Value) -> [Foreign; 2] {
     let (topic, group) = (topic.to_owned(), group.to_owned());
@@ -240,6 +330,32 @@ async fn receive(driver: Arc<Driver>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// `a0 b1`: member a reads offset 0, then member b reads offset 1.
+    fn read(turns: &str) -> Vec<Value> {
+        let event = |turn: &str| {
+            let (id, body) = turn.split_at(1);
+            let offset: u64 = body.parse().unwrap();
+            json!({ "id": id, "queue": "q", "offset": offset, "body": body })
+        };
+        turns.split(' ').map(event).collect()
+    }
+
+    #[test]
+    fn two_readers_of_a_queue_are_told_from_a_queue_that_moves() {
+        for good in ["a0 b1 a2 b3 a4 b5", "a0 a1 b0 b1 b2 a2 a3"] {
+            ensure_one_reader(&read(good)).unwrap();
+        }
+        for bad in ["a0 b0 a1 b1 a2", "a0 a1 b0 b1 b2 a2 a3 b3 a4", "a0 b2"] {
+            assert!(ensure_one_reader(&read(bad)).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn a_broadcast_that_begins_again_is_found() {
+        ensure_once(&read("a1 a0 a2")).unwrap();
+        assert!(ensure_once(&read("a0 a1 a0")).is_err());
+    }
 
     #[test]
     fn a_push_consumer_asked_at_any_time_and_may_have_acknowledged() {

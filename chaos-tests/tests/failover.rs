@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use raftmq_chaos_tests::cluster::{Cluster, Size};
 use raftmq_chaos_tests::driver::Client;
-use raftmq_chaos_tests::driver_load::{Consumer, Producer};
+use raftmq_chaos_tests::driver_load::{Consumer, Producer, Readers};
 use raftmq_chaos_tests::figures::{Figures, by_fault, undelivered};
 use raftmq_chaos_tests::history::monotonic_ns;
 use raftmq_chaos_tests::{paths, until};
@@ -73,17 +73,23 @@ async fn ten_leaders_die(
         let (name, kind) = (client.name(), client.consumers()[0]);
         cluster.create(&[name.to_owned()], &[name.to_owned()]).await?;
         let consumer = Consumer::start(client, kind, &directory, &endpoint, name, name).await?;
+        let readers = if client.is_classic() {
+            cluster.create(&[], &Readers::groups(name)).await?;
+            Some(Readers::start(&consumer).await?)
+        } else {
+            None
+        };
         let producer = Producer::start(client, &directory, &endpoint, name, RATE).await?;
-        load.push((client, producer, consumer));
+        load.push((client, producer, consumer, readers));
     }
     let killed = kill_leaders(&mut cluster, whole).await;
     let (kills, end_ns) = (killed.with_context(|| cluster.log_tails())?, monotonic_ns());
 
     let mut sent = Vec::new();
-    for (client, producer, consumer) in load {
-        sent.push((client, producer.finish().await, consumer));
+    for (client, producer, consumer, readers) in load {
+        sent.push((client, producer.finish().await, consumer, readers));
     }
-    for (client, sends, consumer) in sent {
+    for (client, sends, consumer, readers) in sent {
         let name = client.name();
         until(&format!("the {name} consumer to get the rest"), DRAIN_LIMIT, async || {
             consumer.ensure_alive()?;
@@ -101,6 +107,9 @@ async fn ten_leaders_die(
         ensure!(lost.is_empty(), "{name}: acknowledged and lost: {lost:?}");
         ensure!(stored_twice.is_empty(), "{name}: stored twice: {stored_twice:?}");
         ensure!(*failed <= failed_max(client), "{name}: {failed} sends failed");
+        if let Some(readers) = readers {
+            readers.judge(&sends).await.context(name)?;
+        }
     }
     cluster.agree().await?;
     Ok(())

@@ -4,11 +4,12 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use raftmq_proto::raftmq::CreateGroupRequest;
 use tokio::task::JoinSet;
 
 use super::{Context, Workload};
 use crate::driver::Client;
-use crate::driver_load::{Consumer, Producer};
+use crate::driver_load::{Consumer, Producer, Readers};
 use crate::history::{Foreign, Phase};
 
 /// How often it is seen whether the processes still run.
@@ -51,6 +52,14 @@ impl Workload for Official {
         self.client.consumers().iter().map(|kind| self.group(kind)).collect()
     }
 
+    fn make_groups(&self) -> Vec<CreateGroupRequest> {
+        let mut names = self.groups();
+        if self.client.is_classic() {
+            names.extend(Readers::groups(&self.topic()));
+        }
+        names.into_iter().map(|name| CreateGroupRequest { name, ..Default::default() }).collect()
+    }
+
     fn prepare(&self) -> anyhow::Result<()> {
         self.client.build()
     }
@@ -84,11 +93,12 @@ struct Programs {
     official: Official,
     producer: Option<Producer>,
     consumers: Vec<Consumer>,
+    readers: Option<Readers>,
 }
 
 impl Programs {
     fn new(official: Official) -> Self {
-        Self { official, producer: None, consumers: Vec::new() }
+        Self { official, producer: None, consumers: Vec::new(), readers: None }
     }
 
     async fn start(&mut self, context: &Context) -> anyhow::Result<()> {
@@ -106,6 +116,9 @@ impl Programs {
             let group = self.official.group(kind);
             let consumer = Consumer::start(client, kind, directory, &endpoint, &topic, &group);
             self.consumers.push(consumer.await?);
+        }
+        if client.is_classic() {
+            self.readers = Some(Readers::start(&self.consumers[0]).await?);
         }
         let producer = Producer::start(client, directory, &endpoint, &topic, rate_per_s);
         self.producer = Some(producer.await?);
@@ -131,6 +144,10 @@ impl Programs {
     async fn stop_sending(&mut self, context: &Context) -> anyhow::Result<()> {
         let Some(producer) = self.producer.take() else { return Ok(()) };
         let sends = producer.finish().await;
+        let read = match self.readers.take() {
+            Some(readers) => readers.judge(&sends).await,
+            None => Ok(()),
+        };
         let is_failed = |send: &&Foreign| send.phase != Phase::Ok;
         // Before the first one that succeeds the client gets ready.
         let mut failed = sends.iter().skip_while(is_failed).filter(is_failed);
@@ -140,7 +157,8 @@ impl Programs {
                 .failures
                 .note(format!("{name}: {count} sends failed, the first with {error:?}"));
         }
-        context.recorder.merge(sends)
+        context.recorder.merge(sends)?;
+        read
     }
 
     fn end(&mut self, context: &Context) -> anyhow::Result<()> {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use raftmq_chaos_tests::driver::{Client, EVENT_LIMIT, bodies, in_turn};
+use raftmq_chaos_tests::driver_load::ensure_one_reader;
 use raftmq_chaos_tests::until;
 use raftmq_proto::raftmq::{Backoff, CreateGroupRequest};
 use raftmq_proto::v2::MessageType;
@@ -249,7 +250,7 @@ pub fn ensure_order_of_queues(events: &[Value]) -> anyhow::Result<()> {
             last = offset;
         }
     }
-    Ok(())
+    ensure_one_reader(events)
 }
 
 pub async fn ordered_messages_that_always_fail_end_as_dead_letters(
