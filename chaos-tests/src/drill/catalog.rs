@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use super::combined::{CLIENT_PLANS, CLIENTS, FEATURE_PLANS, FEATURES, RARE, under};
 use super::faults::{DRILLS, UPGRADE};
 use super::messages::under_messages;
+use super::parts::refused_in_time;
 use super::{Drill, Need};
 
 /// Every drill, in the order of `chaos list`.
@@ -15,8 +16,15 @@ pub fn all() -> &'static [Drill] {
             let plans = FEATURE_PLANS.iter();
             plans.map(move |plan| Drill { expect: load.expect, ..under(load, plan) })
         });
-        let of_clients =
-            CLIENTS.iter().flat_map(|load| CLIENT_PLANS.iter().map(move |plan| under(load, plan)));
+        let of_clients = CLIENTS.iter().flat_map(|load| {
+            CLIENT_PLANS.iter().map(move |plan| {
+                if load.name.starts_with("classic") && plan.name == "isolate-leader" {
+                    Drill { expect: refused_in_time, ..under(load, plan) }
+                } else {
+                    under(load, plan)
+                }
+            })
+        });
         let under_messages = DRILLS.iter().filter_map(under_messages);
         let drills = DRILLS.iter().copied().chain([UPGRADE]);
         drills.chain(of_features).chain(of_clients).chain(under_messages).collect()

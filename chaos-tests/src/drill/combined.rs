@@ -138,8 +138,7 @@ pub(super) const CLIENTS: &[Drill] = &[
 ];
 
 /// Clients whose drills are in no suite, for `ci` to be over in time.
-pub(super) const RARE: &[Client] =
-    &[Client::Go, Client::Node, Client::Rust, Client::ClassicJava4, Client::ClassicGo];
+pub(super) const RARE: &[Client] = &[Client::Go, Client::Node, Client::Rust];
 
 pub(super) const CLIENT_PLANS: &[Drill] = &[
     Drill {

@@ -66,7 +66,13 @@ pub(super) fn silent_failure() -> Expectations {
     Expectations { write_gap_max_ms: judged(10_000), ..available() }
 }
 
-/// The same, and nothing is delivered as soon as it is sent, so that queues have no order to keep.
+/// The same, and no send of a classic client fails. A node without a leader refuses it after 2.5 s, which leaves 0.5 s for
+/// the next attempt: that is a limit of speed.
+pub(super) fn refused_in_time() -> Expectations {
+    Expectations { sends_may_fail: judged(()).is_none(), ..silent_failure() }
+}
+
+/// As `expect`, and nothing is delivered as soon as it is sent, so that queues have no order to keep.
 pub(super) fn unordered(expect: Expectations) -> Expectations {
     Expectations { skipped: [Checker::Order].into(), ..expect }
 }
