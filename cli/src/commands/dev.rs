@@ -246,6 +246,8 @@ mod tests {
         assert_eq!(second.data_dir, Path::new("data/node-2"));
         assert!(second.auto_create_topics && !second.auto_create_groups);
         node(&args(9, 64_000), 9);
+        assert_eq!(node(&args(3, 8081), 1).remoting_listen.as_deref(), Some("127.0.0.1:10911"));
+        assert!(greeting(&args(3, 8081)).contains("127.0.0.1:9876"));
     }
 
     #[test]

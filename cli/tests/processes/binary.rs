@@ -26,9 +26,15 @@ use raftmq::client::ProducerOptions;
 use raftmq_proto::Codec;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::codes::GET_BROKER_CLUSTER_INFO;
+use raftmq_proto::remoting::codes::SEND_MESSAGE;
+use raftmq_proto::remoting::codes::SUCCESS;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::HeartbeatRequest;
 use raftmq_proto::v2::HeartbeatResponse;
+use rustix::process::Resource;
+use rustix::process::Rlimit;
+use rustix::process::getrlimit;
+use rustix::process::setrlimit;
 use serde_json::Value;
 use tonic::Request;
 use tonic::transport::Endpoint;
@@ -707,6 +713,47 @@ fn connections_leave_descriptors_for_the_log() {
     let damaged = raftmq(&words(&verify));
     assert_eq!(damaged.code(), 1);
     assert!(damaged.err().contains("in the frame of index 0"), "{}", damaged.err());
+}
+
+/// At the ports that applications have in their configuration, unless somebody else has those.
+#[test]
+fn thousands_of_silent_connections_disturb_no_classic_client() {
+    let hard = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: hard, maximum: hard }).unwrap();
+    // Fewer where other tests of this process would be left without descriptors.
+    let rounds = (hard.unwrap_or(u64::MAX) / 400).min(30);
+    let (dir, host) = (tempfile::tempdir().unwrap(), cluster::new_host());
+    let is_free = |port: u16| std::net::TcpListener::bind((host.as_str(), port)).is_ok();
+    let (port, vip) =
+        if (10_909..=10_917).all(is_free) { (10_911, 10_909) } else { (PORT + 6, PORT + 4) };
+    let mut broker = command(&["broker", "--auto-create-topics", "--data-dir"]);
+    broker.arg(dir.path()).args(listen(&host)).arg(format!("--remoting-listen={host}:{port}"));
+    let _server = Server::start(&mut broker);
+    let send = format!("message send t x --endpoint {host}:{PORT}");
+    assert_eq!(retry(|| raftmq(&words(&send))).code(), 0);
+
+    let connect = |port: u16| TcpStream::connect((host.as_str(), port)).unwrap();
+    let send = Frame::request(SEND_MESSAGE).with("topic", "t").with("queueId", 0).with_body("b");
+    let send_over = |mut client: &TcpStream| {
+        client.set_read_timeout(Some(cluster::PATIENCE)).unwrap();
+        client.write_all(&send.encode()).unwrap();
+        let mut length = [0; 4];
+        client.read_exact(&mut length).unwrap();
+        let mut answer = vec![0_u8; u32::from_be_bytes(length) as usize];
+        client.read_exact(&mut answer).unwrap();
+        let answer = Frame::decode(answer.into()).unwrap();
+        assert_eq!(answer.code, SUCCESS, "{}", answer.remark);
+    };
+    let early = connect(port);
+    send_over(&early);
+    let mut silent = Vec::new();
+    for port in [port, vip].into_iter().cycle().take(rounds as usize) {
+        // No more at once than the kernel lets wait.
+        silent.extend([port; 100].map(connect));
+        send_over(&connect(port));
+    }
+    send_over(&early);
+    drop(silent);
 }
 
 /// Only then do older Java clients try again at once what was under way.
