@@ -195,16 +195,21 @@ fn main() -> anyhow::Result<()> {
         failover::queues_of_a_dead_follower_rest_for_half_a_minute,
     ];
     let mut trials = Vec::new();
-    let mut documented = Vec::new();
+    let columns: Vec<_> = all.iter().map(|client| client.name()).collect();
+    let mut documented = vec![format!("| test | {} |", columns.join(" | "))];
     for (name, clients, scenario) in of_grpc.into_iter().chain(of_all).chain(of_classic) {
         let lacks = |client: Client| {
             let lacking =
                 LACKING.iter().find(|(who, _, what)| *who == client && what.contains(&name));
             lacking.map(|(_, why, _)| *why)
         };
-        let lacking =
-            clients.iter().filter_map(|it| Some(format!("{}: {}", it.name(), lacks(*it)?)));
-        documented.push((name, lacking.collect::<Vec<_>>().join("; ")));
+        let cell = |client: &Client| match lacks(*client) {
+            _ if !clients.contains(client) => "–".to_owned(),
+            Some(why) => format!("❌ {why}"),
+            None => "✓".to_owned(),
+        };
+        let cells: Vec<_> = all.iter().map(cell).collect();
+        documented.push(format!("| `{name}` | {} |", cells.join(" | ")));
         for client in clients.iter().copied().filter(|client| lacks(*client).is_none()) {
             let bench = Arc::clone(&bench);
             let test =
@@ -222,14 +227,11 @@ fn main() -> anyhow::Result<()> {
     conclusion.exit()
 }
 
-/// The last cell of its line says who lacks it, and why.
-fn ensure_documented(scenarios: &[(&str, String)]) -> anyhow::Result<()> {
+/// The table has a column for each client, and says who lacks a scenario, and why.
+fn ensure_documented(ends: &[String]) -> anyhow::Result<()> {
     let page = include_str!("../../../docs/clients.md");
-    for (name, lacking) in scenarios {
-        let line = page.lines().find(|line| line.contains(&format!("`{name}`")));
-        let line = line.with_context(|| format!("{name} is missing"))?;
-        let last = line.trim_end_matches('|').rsplit('|').next().unwrap_or_default();
-        ensure!(last.trim() == lacking, "{name}: {last} instead of {lacking}");
+    for end in ends {
+        ensure!(page.lines().any(|line| line.ends_with(end.as_str())), "no line ends with {end}");
     }
     Ok(())
 }
