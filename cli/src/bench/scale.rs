@@ -67,6 +67,8 @@ const WARMUP_SECONDS: f64 = 0.25;
 const LIMIT: Duration = Duration::from_secs(400);
 /// Until a broker has done what clients left behind that came or went.
 const SETTLE: Duration = Duration::from_secs(1);
+/// Until then the allocator keeps memory that was freed, and what is made next seems to take none.
+const MEMORY_RETURNED_WITHIN: Duration = Duration::from_secs(12);
 /// Beside consumers that wait.
 const TOPICS: usize = 10_000;
 const GROUPS: usize = 1_000;
@@ -323,6 +325,7 @@ impl Scale {
             Beside::Groups => self.weigh("consumer group", count, self.make_groups(count)).await?,
             Beside::InFlight => {
                 self.fill(topic("scale-held"), count, BODY_BYTES).await?;
+                sleep(MEMORY_RETURNED_WITHIN).await;
                 let holding = self.receive_and_hold("scale-held");
                 let holding = self.weigh("message in flight", count, holding).await?;
                 return Ok(holding.into_iter().map(wait).collect());
@@ -388,7 +391,12 @@ impl Scale {
                 });
                 restarts.collect()
             }
-            Beside::Consumers => self.wait(count).await?,
+            Beside::Consumers => {
+                let waiting = self.wait(count).await?;
+                // Until all their receives have arrived.
+                sleep(2 * SETTLE).await;
+                waiting
+            }
             Beside::CatchUp => {
                 let consumers = self.consumers("scale-backlog").await?;
                 consumers.into_iter().map(|consumer| spawn(catch_up(consumer))).collect()
