@@ -107,10 +107,11 @@ def measure(rows):
             what = f"a start with {measured[-1]['beside']}"
             yield {"what": what, "seconds": restart(processes, directory, options)}
         if "catch-up" in rows:
-            backlog = ["--topic=scale-backlog", "--concurrency=32", "--seconds=3"]
+            backlog = ["--topic=scale-backlog", "--seconds=3"]
             for _ in range(3):
-                yield from bench("send", *backlog, "--body-bytes=100", "--messages-per-request=32")
-                yield from bench("receive", *backlog, "--group=scale-backlog")
+                yield from bench("send", *backlog, "--concurrency=32", "--body-bytes=100", "--messages-per-request=32")
+                # Each caller waits for its acknowledgement half of the time, so about 32 receive at once.
+                yield from bench("receive", *backlog, "--concurrency=64", "--group=scale-backlog")
 
 
 def large_log():

@@ -35,6 +35,7 @@ use crate::call::compression;
 use crate::log::Record;
 use crate::log::clock;
 use crate::node::memory::MESSAGE_BYTES;
+use crate::node::memory::too_many_answers;
 use crate::node::notices::Notice;
 use crate::node::notices::Recipient;
 use crate::produce::EndTransaction;
@@ -52,6 +53,8 @@ const REPLY_TO_CLIENT: &str = "REPLY_TO_CLIENT";
 
 /// Most messages in a batch. The header of the answer holds the ids of all of them, and its length has 24 bits.
 const BATCHED_MAX: usize = 1 << 18;
+/// Most messages in a batch that is stored even if its client has not read earlier answers.
+const SMALL_BATCH_MAX: usize = 128;
 
 /// The fields of a send, which have one letter in its shorter form.
 struct Header<'a> {
@@ -111,6 +114,10 @@ pub(super) async fn send(
             properties: header.text("properties", "i").to_owned(),
         }],
     };
+    // The answer holds an id for each message.
+    if sent.len() > SMALL_BATCH_MAX && !caller.answer.has_room() {
+        return Err(too_many_answers().into());
+    }
     let topic = topic(session, &header);
     let is_dead_letter = topic.starts_with(names::DEAD_LETTER_PREFIX);
     let mut messages = sent

@@ -327,7 +327,7 @@ impl Session {
                 "refused"
             );
         }
-        caller.answer.hold(frame.body.len());
+        caller.answer.hold_unless_small(frame.body.len() + frame.fields.bytes());
         (!request.is_one_way()).then_some(Answer { frame, held: caller.answer })
     }
 
@@ -582,8 +582,12 @@ fn has_small_answer(code: i32) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use raftmq_proto::remoting::record::Batched;
+    use raftmq_proto::remoting::record::encode_batch;
+
     use super::*;
     use crate::broker::assemble_alone;
+    use crate::broker::assemble_alone_with;
     use crate::node::Node;
     use crate::node::clients::ClientKind;
     use crate::node::clients::profile;
@@ -632,6 +636,24 @@ mod tests {
             let refused = answer.err().map(|refused| refused.code);
             assert_eq!(refused, Some(codes::REQUEST_CODE_NOT_SUPPORTED), "{code} has none");
         }
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_ids_in_unread_answers_to_large_batches_are_counted() {
+        let (node, raft, _directory) =
+            assemble_alone_with(|config| config.auto_create_topics = true).await;
+        node.until_leading().await;
+        let session = session(&node);
+        let sent = Batched { flag: 0, body: "x".into(), properties: String::new() };
+        let batch = Frame::request(codes::SEND_BATCH_MESSAGE).with("b", "t");
+        let batch = batch.with_body(encode_batch(&vec![sent; 200]));
+        let unread = session.answer(batch.clone(), Turn::default()).await.unwrap();
+        assert_eq!(unread.frame.code, codes::SUCCESS, "{}", unread.frame.remark);
+        assert!(node.memory.answer_bytes() > 200 * 32);
+        unread.held.hold(32 << 20);
+        let refused = session.answer(batch, Turn::default()).await.unwrap();
+        assert_eq!(refused.frame.code, codes::SERVICE_NOT_AVAILABLE);
         raft.shutdown().await;
     }
 

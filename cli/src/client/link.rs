@@ -128,7 +128,9 @@ impl Link {
         };
         let request = self.request(request);
         let mut client = self.0.client.clone();
-        let response = self.call(RPC, self.0.timeout, client.query_route(request)).await?;
+        // Not `call`: a broker that answers this may still hang on sends, and stays suspect.
+        let answer = client.query_route(request);
+        let response = answer_within(&self.0.address, RPC, self.0.timeout, answer).await?;
         CallError::check(&self.0.address, RPC, response.status)?;
         let route = Route::from_wire(response.message_queues);
         match route.queues.is_empty() {

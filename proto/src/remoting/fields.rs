@@ -9,7 +9,7 @@ use std::fmt::Write;
 const USUAL_BYTES: usize = 256;
 const USUAL_COUNT: usize = 16;
 
-/// Names and values. If a name appears twice, the later value counts.
+/// Names and values.
 ///
 /// They share one buffer: a send has a dozen, and a map of strings cost more than storing its message.
 #[derive(Clone, Default)]
@@ -22,17 +22,15 @@ pub struct Fields {
 impl Fields {
     /// The value of a field.
     pub fn get(&self, name: &str) -> Option<&str> {
-        // Not `==`, which calls the C library for names of one letter.
-        let is_it =
-            |other: &[u8]| other.len() == name.len() && other.iter().copied().eq(name.bytes());
-        let mut all = self.bounds.iter().rev();
-        let [_, value, end] =
-            all.find(|[name, value, _]| is_it(&self.text.as_bytes()[*name..*value]))?;
-        Some(&self.text[*value..*end])
+        let [_, value, end] = self.bounds[self.position(name)?];
+        Some(&self.text[value..end])
     }
 
-    /// Adds a field.
+    /// Adds a field, or replaces it.
     pub fn set(&mut self, name: &str, value: impl Display) {
+        if let Some(earlier) = self.position(name) {
+            self.bounds.remove(earlier);
+        }
         if self.bounds.is_empty() {
             self.text.reserve(USUAL_BYTES);
             self.bounds.reserve(USUAL_COUNT);
@@ -44,14 +42,25 @@ impl Fields {
         self.bounds.push([begin, begin + name.len(), self.text.len()]);
     }
 
-    /// The fields that count, by name.
-    pub fn sorted(&self) -> BTreeMap<&str, &str> {
-        let mut sorted = BTreeMap::new();
-        sorted.extend(self.iter());
-        sorted
+    /// Bytes of all names and values.
+    pub fn bytes(&self) -> usize {
+        self.text.len()
     }
 
-    /// All that were added, in that order.
+    /// All fields by name.
+    pub fn sorted(&self) -> BTreeMap<&str, &str> {
+        self.iter().collect()
+    }
+
+    fn position(&self, name: &str) -> Option<usize> {
+        self.bounds.iter().position(|&[begin, value, _]| {
+            // Not `==`, which calls the C library for names of one letter.
+            value - begin == name.len()
+                && self.text.as_bytes()[begin..value].iter().eq(name.as_bytes())
+        })
+    }
+
+    /// All fields in the order in which they were set.
     pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (&str, &str)> {
         let texts =
             |&[name, value, end]: &[usize; 3]| (&self.text[name..value], &self.text[value..end]);

@@ -17,6 +17,7 @@ use serde::de::DeserializeSeed;
 use serde::de::MapAccess;
 use serde::de::Visitor;
 
+use super::FIELDS_MAX;
 use super::Fields;
 use super::Form;
 use super::Frame;
@@ -83,10 +84,11 @@ impl<'de> Visitor<'de> for AllFields {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Fields, A::Error> {
         let mut fields = Fields::default();
-        while let Some(Name(name)) = map.next_key()? {
+        for _ in 0..=FIELDS_MAX {
+            let Some(Name(name)) = map.next_key()? else { return Ok(fields) };
             map.next_value_seed(OneField(&mut fields, &name))?;
         }
-        Ok(fields)
+        Err(serde::de::Error::custom(too_many_fields()))
     }
 }
 
@@ -125,7 +127,8 @@ impl Visitor<'_> for OneField<'_> {
     }
 
     fn visit_f64<E>(self, value: f64) -> Result<(), E> {
-        self.set(value)
+        // With an exponent: without one, `5e-324` would take 326 bytes.
+        self.set(format_args!("{value:?}"))
     }
 
     fn visit_bool<E>(self, value: bool) -> Result<(), E> {
@@ -202,13 +205,23 @@ pub(super) fn from_binary(mut header: Bytes) -> Result<Frame, FrameError> {
     let remark = take_text(&mut header, 4)?;
     let mut rest = take(&mut header, 4)?;
     let mut fields = Fields::default();
-    while !rest.is_empty() {
+    for _ in 0..FIELDS_MAX {
+        if rest.is_empty() {
+            break;
+        }
         let name = take_text(&mut rest, 2)?;
         fields.set(&name, take_text(&mut rest, 4)?);
+    }
+    if !rest.is_empty() {
+        return Err(FrameError(too_many_fields()));
     }
     let language = language.map_or_else(String::new, |language| (*language).to_owned());
     let form = Form::Binary;
     Ok(Frame { code, language, version, opaque, flag, remark, fields, form, ..Frame::default() })
+}
+
+fn too_many_fields() -> String {
+    format!("a header with more than {FIELDS_MAX} fields")
 }
 
 /// Bytes after their length, which has 2 or 4 bytes.

@@ -197,11 +197,6 @@ impl Frame {
             1 => header::from_binary(header)?,
             _ => return Err(FrameError(format!("a header of form {form}"))),
         };
-        let count = frame.fields.iter().len();
-        if count > FIELDS_MAX {
-            let text = format!("a header with {count} fields; at most {FIELDS_MAX} are read");
-            return Err(FrameError(text));
-        }
         frame.body = bytes;
         Ok(frame)
     }
@@ -267,8 +262,17 @@ mod tests {
         for (count, is_read) in [(FIELDS_MAX, true), (FIELDS_MAX + 1, false)] {
             let names = (0..count).map(|number| number.to_string());
             let request = names.fold(Frame::request(1), |frame, name| frame.with(&name, ""));
-            assert_eq!(Frame::decode(request.encode().slice(4..)).is_ok(), is_read);
+            for form in [Form::Json, Form::Binary] {
+                let request = Frame { form, ..request.clone() };
+                assert_eq!(Frame::decode(request.encode().slice(4..)).is_ok(), is_read);
+            }
         }
+    }
+
+    #[test]
+    fn a_number_takes_no_more_memory_than_was_sent() {
+        let frame = header::from_json(br#"{"code":11,"extFields":{"a":5e-324,"b":1e308}}"#);
+        assert_eq!(frame.unwrap().fields.bytes(), "a5e-324b1e308".len());
     }
 
     #[test]
