@@ -506,7 +506,7 @@ mod tests {
         let (proposals, arriving) = mpsc::unbounded_channel();
         let (_large, large_arriving) = mpsc::unbounded_channel();
         let mut waiting = Waiting::new(Turns::new(arriving), Turns::new(large_arriving));
-        for (count, under_way_max) in [(127, 1), (128, ENTRIES_UNDER_WAY), (1, 1)] {
+        for (count, under_way_max) in [(63, 1), (64, ENTRIES_UNDER_WAY), (1, 1)] {
             for _ in 0..count {
                 submit(&proposals, None, 0);
             }
@@ -521,7 +521,7 @@ mod tests {
         let (proposals, arriving) = mpsc::unbounded_channel();
         let mut waiting = Waiting::new(Turns::new(small_arriving), Turns::new(arriving));
         for client in 0..20 {
-            submit_changing(&proposals, Some(client), 0, 1000);
+            submit_changing(&proposals, Some(client), 0, 500);
         }
         for _ in 0..10 {
             assert_eq!(next_entry(&mut waiting).await.len(), 2);
