@@ -36,7 +36,7 @@ pub struct Connection {
     /// What was read of it, and the reader has not been given.
     read: Bytes,
     local_address: SocketAddr,
-    /// Whether [`Self::reset_on_crash`] is in effect.
+    /// Whether [`Self::reset_unless_shut_down`] is in effect.
     resets: bool,
     place: ConnectionPlace,
     _open: OpenGuard,
@@ -101,19 +101,9 @@ impl Connection {
         self.place.caller()
     }
 
-    /// If this process dies, the kernel resets the connection instead of closing it. Dropping it closes it as usual.
-    pub fn reset_on_crash(&mut self) {
+    /// From now on the connection ends with a reset when it is dropped or this process dies, unless it was shut down.
+    pub fn reset_unless_shut_down(&mut self) {
         self.resets = self.transport.of_client().is_some_and(|tcp| tcp.set_zero_linger().is_ok());
-    }
-}
-
-impl Drop for Connection {
-    #[allow(deprecated, reason = "only a time to linger blocks the thread, and this sets none")]
-    fn drop(&mut self) {
-        if let Some(tcp) = self.transport.of_client().filter(|_| self.resets) {
-            // A reset would discard answers that are not sent yet. After an error, none can be sent anyway.
-            let _ = tcp.set_linger(None);
-        }
     }
 }
 
@@ -174,7 +164,12 @@ impl AsyncWrite for Connection {
         self.transport.stream().poll_flush(cx)
     }
 
+    #[allow(deprecated, reason = "only a time to linger blocks the thread, and this sets none")]
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if let Some(tcp) = self.transport.of_client().filter(|_| self.resets) {
+            // A reset would discard what is not sent yet.
+            tcp.set_linger(None)?;
+        }
         self.transport.stream().poll_shutdown(cx)
     }
 }

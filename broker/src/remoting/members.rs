@@ -197,7 +197,7 @@ fn introduce(
     profile: Profile,
 ) -> Result<(), Refused> {
     let caller = session.caller_called(caller, client_id, language);
-    session.service.introduce(&caller, profile)?;
+    session.service.heartbeat(&caller, profile)?;
     session.identify(&caller);
     Ok(())
 }
@@ -257,7 +257,9 @@ pub(super) async fn unregister(
     if let Some(mut profile) = known {
         profile.groups.remove(request.text("consumerGroup"));
         profile.producer_groups.remove(request.text("producerGroup"));
-        introduce(session, caller, client_id, language(request), profile)?;
+        let caller = session.caller_called(caller, client_id, language(request));
+        session.service.introduce(&caller, profile)?;
+        session.identify(&caller);
     }
     Ok(request.response(codes::SUCCESS))
 }

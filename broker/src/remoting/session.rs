@@ -65,6 +65,8 @@ const IDLE_MAX: Duration = Duration::from_secs(120);
 const FIRST_WITHIN: Duration = Duration::from_secs(10);
 /// A client that takes nothing for so long reads no more. What it was to be sent keeps memory from others.
 const STALLED_MAX: Duration = Duration::from_secs(30);
+/// How long a node that stops waits before it resets a connection.
+const LAST_ANSWERS_ARRIVE_WITHIN: Duration = Duration::from_millis(100);
 /// Time limit for most answers. It outlasts an election after 1.5 s of silence, and leaves clients time to try again: after
 /// 3 s they give up, close the connection, and lose everything else that is under way on it.
 const ANSWER_WITHIN: Duration = Duration::from_millis(2_450);
@@ -132,7 +134,7 @@ pub(super) async fn serve(
 ) {
     // Java clients before 5.1.3 give up what is under way only when its connection is reset. When it is closed they wait: a
     // send until it has no time left for another attempt, a pull for 30 s.
-    connection.reset_on_crash();
+    connection.reset_unless_shut_down();
     let connected = connection.caller().clone();
     let local_address =
         address_in_routes(&service.node.config, name.unwrap_or(0), connection.local_address());
@@ -287,7 +289,13 @@ impl Session {
                 tokio::time::timeout(STALLED_MAX, writer.flush()).await??;
             }
         }
-        writer.shutdown().await
+        if !self.service.node.stop.is_cancelled() {
+            return writer.shutdown().await;
+        }
+        // The client may have sent requests that were not read, so the connection is to be reset. That discards what is
+        // still on its way.
+        tokio::time::sleep(LAST_ANSWERS_ARRIVE_WITHIN).await;
+        Ok(())
     }
 
     /// `None`: the client wants no answer.
@@ -518,14 +526,15 @@ impl Session {
         let (id, language, access) = (id.clone(), language.clone(), access.clone());
         let before = client.replace(Known { id, language, stream, access });
         drop(client);
-        self.left(before);
+        self.left(before.filter(|before| before.id != caller.client_id));
     }
 
     /// A client no longer uses this connection: it has gone, or now has another client id.
     fn left(&self, known: Option<Known>) {
-        if let Some(Known { id, stream: Some(stream), .. }) = known
-            && self.service.node.clients.stream_closed(&id, stream)
-        {
+        let Some(Known { id, stream, .. }) = known else { return };
+        let clients = &self.service.node.clients;
+        clients.connection_closed(&id, &self.address_texts[0]);
+        if stream.is_some_and(|stream| clients.stream_closed(&id, stream)) {
             let caller = Caller { client_id: id, ..self.caller(ANSWER_WITHIN) };
             self.service.disconnected(&caller);
         }

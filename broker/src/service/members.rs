@@ -7,6 +7,7 @@
 //!
 //! Not here: what is kept of a client (`node::clients`).
 
+use std::collections::BTreeSet;
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -29,6 +30,7 @@ use crate::call::Subject;
 use crate::call::handle;
 use crate::consume;
 use crate::node::Node;
+use crate::node::clients::ClientKind;
 use crate::node::clients::Profile;
 use crate::node::clients::TopicFilter;
 
@@ -77,15 +79,29 @@ impl Service {
     /// The client id belongs to another user, or this node knows as many clients as it can.
     pub(crate) fn introduce(&self, caller: &Caller, profile: Profile) -> Result<(), Refusal> {
         let (clients, profile) = (&self.node.clients, of_user(caller, profile));
-        clients.note_changed(clients.introduce(&caller.client_id, profile, None)?);
-        // With what is known of it since it came.
-        if let Some(profile) = clients.profile(&caller.client_id) {
-            self.tell_leader(caller, Some(profile));
-        }
+        self.introduced(caller, clients.introduce(&caller.client_id, profile, None)?);
         Ok(())
     }
 
-    /// The same. The leader knows it when this returns, unless there is none.
+    /// The same with a heartbeat of a classic client, which names the groups of its own process.
+    ///
+    /// # Errors
+    /// See [`Self::introduce`].
+    pub(crate) fn heartbeat(&self, caller: &Caller, profile: Profile) -> Result<(), Refusal> {
+        let (clients, profile) = (&self.node.clients, of_user(caller, profile));
+        self.introduced(caller, clients.heartbeat(&caller.client_id, profile, None)?);
+        Ok(())
+    }
+
+    fn introduced(&self, caller: &Caller, changed: BTreeSet<String>) {
+        self.node.clients.note_changed(changed);
+        // With what is known of it since it came.
+        if let Some(profile) = self.node.clients.profile(&caller.client_id) {
+            self.tell_leader(caller, Some(profile));
+        }
+    }
+
+    /// Like [`Self::introduce`]. The leader knows it when this returns, unless there is none.
     ///
     /// # Errors
     /// See [`Self::introduce`].
@@ -268,6 +284,9 @@ impl Call for Introduce {
             node.clients.told_since(term);
         }
         let changed = match &self.profile {
+            Some(profile) if profile.kind == ClientKind::Classic => {
+                node.clients.heartbeat(id, profile.clone(), elsewhere)?
+            }
             Some(profile) => node.clients.introduce(id, profile.clone(), elsewhere)?,
             None => node.clients.disconnected(id, elsewhere),
         };

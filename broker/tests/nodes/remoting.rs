@@ -445,6 +445,29 @@ async fn a_client_is_in_several_groups_and_every_node_names_the_same_members() {
     }
 }
 
+/// As two applications on one machine with the same instance name.
+#[tokio::test(flavor = "multi_thread")]
+async fn processes_with_one_client_id_stay_members_of_their_own_groups() {
+    let cluster = Cluster::start(3).await;
+    let mut processes = Vec::new();
+    for (node, group) in [(0, "g"), (0, "h"), (1, "i"), (2, "j")] {
+        cluster.create(group, group).await;
+        let mut client = Client(TcpStream::connect(cluster.address(node)).await.unwrap());
+        let heartbeat = json!({ "clientID": "same", "consumerDataSet": [{ "groupName": group }] });
+        let answer = client.ask(codes::HEART_BEAT, &[], heartbeat.to_string()).await;
+        assert_eq!(answer.code, codes::SUCCESS);
+        processes.push(client);
+    }
+    let (only, since) = (json!({ "consumerIdList": ["same"] }).to_string(), Instant::now());
+    // The newest first: once the leader has heard of it, the others would be gone.
+    for group in ["j", "i", "h", "g"] {
+        while processes[0].members_of(group).await != only {
+            assert!(since.elapsed() < PATIENCE, "group {group} has lost its member");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_ends_no_consumer_of_another() {
     let (cluster, mut client) = start().await;

@@ -758,15 +758,17 @@ fn thousands_of_silent_connections_disturb_no_classic_client() {
 
 /// Only then do older Java clients try again at once what was under way.
 #[test]
-fn the_connection_of_a_classic_client_is_reset_when_its_broker_is_killed() {
-    let mut group = Cluster::start(1);
-    let mut client = TcpStream::connect(group.nodes[0].client()).unwrap();
-    client.write_all(&Frame::request(GET_BROKER_CLUSTER_INFO).encode()).unwrap();
-    // The request has been read: the kernel resets every connection that has unread bytes.
-    client.read_exact(&mut [0; 4]).unwrap();
-    group.nodes[0].kill();
-    let ended = client.read_to_end(&mut Vec::new()).unwrap_err();
-    assert_eq!(ended.kind(), ErrorKind::ConnectionReset);
+fn the_connection_of_a_classic_client_is_reset_when_its_broker_ends() {
+    for signal in ["KILL", "TERM"] {
+        let group = Cluster::start(1);
+        let mut client = TcpStream::connect(group.nodes[0].client()).unwrap();
+        client.write_all(&Frame::request(GET_BROKER_CLUSTER_INFO).encode()).unwrap();
+        // The request has been read: the kernel resets every connection that has unread bytes.
+        client.read_exact(&mut [0; 4]).unwrap();
+        group.nodes[0].signal(signal);
+        let ended = client.read_to_end(&mut Vec::new()).unwrap_err();
+        assert_eq!(ended.kind(), ErrorKind::ConnectionReset, "{signal}");
+    }
 }
 
 /// As with a log collector that is stuck.

@@ -20,6 +20,8 @@ use super::profile::Connection;
 use super::profile::Member;
 use super::profile::Profile;
 use super::profile::TopicFilter;
+use super::sources::Source;
+use super::sources::Sources;
 
 /// Clients remembered. An entry is a few hundred bytes.
 const CLIENTS_MAX: usize = 100_000;
@@ -47,6 +49,7 @@ pub(crate) struct Client {
     pub(super) publishes: BTreeSet<String>,
     /// Addresses from which it said what it is.
     pub(super) hosts: BTreeSet<String>,
+    pub(super) sources: Sources,
 }
 
 /// An address without its port.
@@ -182,7 +185,10 @@ impl Known {
     /// See [`super::Clients::disconnected`].
     pub(super) fn disconnected(&mut self, id: &str, elsewhere: Option<u64>) -> BTreeSet<String> {
         let Some(client) = self.by_id.peek_mut(id) else { return BTreeSet::new() };
-        elsewhere.map(|node_id| client.elsewhere.remove(&node_id));
+        if let Some(node_id) = elsewhere {
+            client.elsewhere.remove(&node_id);
+            client.sources.remove(&Source::Node(node_id));
+        }
         let is_alive = client.is_alive();
         if let Some(node_id) = elsewhere {
             self.forget_place(node_id, id);

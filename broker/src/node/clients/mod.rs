@@ -11,6 +11,7 @@ mod groups;
 mod known;
 mod notify;
 mod profile;
+mod sources;
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -40,6 +41,8 @@ pub(crate) use self::profile::Start;
 pub(crate) use self::profile::TopicFilter;
 #[cfg(test)]
 pub(crate) use self::profile::profile;
+use self::sources::Source;
+use self::sources::Sources;
 use super::memory::Memory;
 use super::notices::ClientAnswer;
 use crate::log::clock;
@@ -115,8 +118,40 @@ impl Clients {
     pub(crate) fn introduce(
         &self,
         id: &str,
+        profile: Profile,
+        elsewhere: Option<u64>,
+    ) -> Result<BTreeSet<String>, Refusal> {
+        self.update(id, profile, elsewhere, None)
+    }
+
+    /// The same for the heartbeat of a classic client, whose id other processes may have, too: their groups stay.
+    ///
+    /// # Errors
+    /// See [`Self::introduce`].
+    pub(crate) fn heartbeat(
+        &self,
+        id: &str,
+        profile: Profile,
+        elsewhere: Option<u64>,
+    ) -> Result<BTreeSet<String>, Refusal> {
+        let connection = || Source::Connection(profile.address.clone());
+        let source = elsewhere.map_or_else(connection, Source::Node);
+        self.update(id, profile, elsewhere, Some(source))
+    }
+
+    /// A classic client has closed its connection from `address`.
+    pub(crate) fn connection_closed(&self, id: &str, address: &str) {
+        if let Some(client) = self.known.lock().by_id.peek_mut(id) {
+            client.sources.remove(&Source::Connection(address.to_owned()));
+        }
+    }
+
+    fn update(
+        &self,
+        id: &str,
         mut profile: Profile,
         elsewhere: Option<u64>,
+        source: Option<Source>,
     ) -> Result<BTreeSet<String>, Refusal> {
         let mut known = self.known.lock();
         let other =
@@ -125,6 +160,12 @@ impl Clients {
             Some(true) => return Err(Refusal::ForeignClient(id.to_owned())),
             Some(false) => drop(known.remove(id)),
             None => (),
+        }
+        let mut sources = Sources::default();
+        match (source, known.by_id.peek_mut(id)) {
+            (Some(source), Some(it)) => it.sources.merge(source, &mut profile, Some(&it.profile)),
+            (Some(source), None) => sources.merge(source, &mut profile, None),
+            (None, _) => (),
         }
         let before = known.by_id.peek(id);
         for (group, member) in &mut profile.groups {
@@ -180,6 +221,7 @@ impl Clients {
                 elsewhere: BTreeMap::new(),
                 publishes: BTreeSet::new(),
                 hosts: BTreeSet::new(),
+                sources,
             },
         };
         add_host(&mut client.hosts, &client.profile.address);

@@ -27,6 +27,8 @@ type Told = (String, String, mpsc::Sender<Waiting>);
 
 /// Producers of a topic or group that are tried for one notice.
 const TRIED_MAX: usize = 16;
+/// Streams of a classic producer that take turns. A prime, so that a fixed number of notices in between skips none.
+const STREAMS_TRIED: usize = 31;
 
 impl Clients {
     /// Gives a notice to its recipient; whether it is connected to this node, `may` get it and had room. Of several
@@ -54,7 +56,13 @@ impl Clients {
         let known = self.known.lock();
         let stream = |id: &String| {
             let client = known.by_id.peek(id)?;
-            let (_, stream) = client.streams.last()?;
+            let (_, stream) = match recipient {
+                // Its streams may lead to several processes, of which one has the producer.
+                Recipient::ProducerIn(_) => {
+                    client.streams.iter().cycle().nth(first % STREAMS_TRIED)?
+                }
+                _ => client.streams.last()?,
+            };
             let told = || (id.clone(), client.profile.address.clone(), stream.clone());
             may(&client.profile).then(told)
         };

@@ -1,0 +1,97 @@
+//! Which groups each connection of a classic client has named.
+//!
+//! Processes on one machine have the same client id if they have the same instance name, as broadcasting consumers do by
+//! default. RocketMQ keeps them apart by their groups. So a heartbeat removes only groups that its own source named before.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raftmq_env::time::Instant;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::profile::Profile;
+
+/// Sources of one client id that are remembered. A process has up to three connections to a node.
+const SOURCES_MAX: usize = 32;
+/// How long a heartbeat counts. Clients send one every 30 s.
+const COUNTS_FOR: Duration = Duration::from_secs(75);
+
+/// Where a heartbeat came from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Source {
+    /// A connection to this node, by the client's `ip:port`.
+    Connection(String),
+    /// Another node, which speaks for all connections to it.
+    Node(u64),
+}
+
+/// The last heartbeat of each source, the oldest first: when it came, and hashes of its groups.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Sources(Vec<(Source, Instant, BTreeSet<u64>)>);
+
+impl Sources {
+    /// Notes a heartbeat, and adds to its `profile` the groups of `known` that only other sources have named.
+    pub(super) fn merge(&mut self, source: Source, profile: &mut Profile, known: Option<&Profile>) {
+        let consumers = profile.groups.keys().map(|name| consumer_group(name));
+        let producers = profile.producer_groups.iter().map(|name| producer_group(name));
+        let named = consumers.chain(producers).collect();
+        let before = self.remove(&source);
+        self.0.retain(|(_, heard, _)| heard.elapsed() < COUNTS_FOR);
+        let is_of_others = |hash| {
+            !before.contains(&hash) && self.0.iter().any(|(_, _, named)| named.contains(&hash))
+        };
+        if let Some(Profile { groups, producer_groups, .. }) = known {
+            for (name, member) in groups {
+                if !profile.groups.contains_key(name) && is_of_others(consumer_group(name)) {
+                    profile.groups.insert(name.clone(), member.clone());
+                }
+            }
+            let others = producer_groups.iter().filter(|name| is_of_others(producer_group(name)));
+            profile.producer_groups.extend(others.cloned());
+        }
+        if self.0.len() >= SOURCES_MAX {
+            self.0.remove(0);
+        }
+        self.0.push((source, Instant::now(), named));
+    }
+
+    /// Forgets a source, and returns what it had named. Groups that no other one has named go with the next heartbeat.
+    pub(super) fn remove(&mut self, source: &Source) -> BTreeSet<u64> {
+        let found = self.0.iter().position(|(known, ..)| known == source);
+        found.map(|at| self.0.remove(at).2).unwrap_or_default()
+    }
+}
+
+fn consumer_group(name: &str) -> u64 {
+    xxh3_64_with_seed(name.as_bytes(), 0)
+}
+
+fn producer_group(name: &str) -> u64 {
+    xxh3_64_with_seed(name.as_bytes(), 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::ClientKind;
+    use super::super::Clients;
+    use super::super::profile;
+    use super::*;
+
+    #[test]
+    fn processes_with_one_client_id_keep_their_own_groups() {
+        let clients = Clients::new(Default::default());
+        let heartbeat = |address: &str, elsewhere, groups: &[&str]| {
+            let address = address.to_owned();
+            let profile = Profile { address, ..profile(ClientKind::Classic, groups) };
+            clients.heartbeat("id", profile, elsewhere).unwrap();
+            Vec::from_iter(clients.profile("id").unwrap().groups.into_keys())
+        };
+        assert_eq!(heartbeat("host:1", None, &["a"]), ["a"]);
+        assert_eq!(heartbeat("host:2", None, &["b"]), ["a", "b"]);
+        assert_eq!(heartbeat("host:3", Some(2), &["b", "c"]), ["a", "b", "c"]);
+        assert_eq!(heartbeat("host:1", None, &["a"]), ["a", "b", "c"]);
+        assert_eq!(heartbeat("host:2", None, &[]), ["a", "c"], "it left b, whatever node 2 said");
+        clients.connection_closed("id", "host:1");
+        assert_eq!(heartbeat("host:2", None, &["d"]), ["c", "d"]);
+    }
+}
