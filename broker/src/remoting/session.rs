@@ -292,6 +292,7 @@ impl Session {
         if !self.service.node.stop.is_cancelled() {
             return writer.shutdown().await;
         }
+        tokio::time::timeout(STALLED_MAX, writer.flush()).await??;
         // The client may have sent requests that were not read, so the connection is to be reset. That discards what is
         // still on its way.
         tokio::time::sleep(LAST_ANSWERS_ARRIVE_WITHIN).await;

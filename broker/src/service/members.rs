@@ -89,6 +89,9 @@ impl Service {
     /// See [`Self::introduce`].
     pub(crate) fn heartbeat(&self, caller: &Caller, profile: Profile) -> Result<(), Refusal> {
         let (clients, profile) = (&self.node.clients, of_user(caller, profile));
+        if self.node.leading_term().is_none() {
+            clients.forget_other_nodes(&caller.client_id);
+        }
         self.introduced(caller, clients.heartbeat(&caller.client_id, profile, None)?);
         Ok(())
     }

@@ -146,6 +146,13 @@ impl Clients {
         }
     }
 
+    /// For a node that does not lead: what others said of this client while it did counts no more.
+    pub(crate) fn forget_other_nodes(&self, id: &str) {
+        if let Some(client) = self.known.lock().by_id.peek_mut(id) {
+            client.sources.remove_nodes();
+        }
+    }
+
     fn update(
         &self,
         id: &str,

@@ -55,6 +55,11 @@ impl Sources {
         self.0.push((source, Instant::now(), named));
     }
 
+    /// Forgets what other nodes have said: they only tell the leader when that changes.
+    pub(super) fn remove_nodes(&mut self) {
+        self.0.retain(|(source, ..)| matches!(source, Source::Connection(_)));
+    }
+
     /// Forgets a source, and returns what it had named. Groups that no other one has named go with the next heartbeat.
     pub(super) fn remove(&mut self, source: &Source) -> BTreeSet<u64> {
         let found = self.0.iter().position(|(known, ..)| known == source);
@@ -93,5 +98,7 @@ mod tests {
         assert_eq!(heartbeat("host:2", None, &[]), ["a", "c"], "it left b, whatever node 2 said");
         clients.connection_closed("id", "host:1");
         assert_eq!(heartbeat("host:2", None, &["d"]), ["c", "d"]);
+        clients.forget_other_nodes("id");
+        assert_eq!(heartbeat("host:2", None, &["d"]), ["d"]);
     }
 }
