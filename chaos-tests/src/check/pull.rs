@@ -3,7 +3,7 @@
 //!
 //! A pull without a filter brings what lies from the place it names on, without a hole. A place that was
 //! kept at the server (`update_offset`) is what the next question for it is told; one whose outcome is
-//! not known may count at any later time.
+//! not known may count at any later time. Retention moves a place to the beginning of its queue, and no further.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +44,7 @@ pub fn check(view: &View<'_>) -> Finding {
         }
     }
     for (key, reading) in &readings {
-        reading.judge_places(key, &mut judge);
+        reading.judge_places(key, view, &mut judge);
         reading.judge_whole(key, view, &mut judge);
     }
     if pulled == 0 {
@@ -95,7 +95,14 @@ struct Reading<'a> {
 
 impl Reading<'_> {
     /// One client at a time keeps the place of a queue, so its operations have an order.
-    fn judge_places(&self, (group, topic, queue_id): &Key<'_>, judge: &mut Judge) {
+    fn judge_places(&self, (group, topic, queue_id): &Key<'_>, view: &View<'_>, judge: &mut Judge) {
+        let is_trimmed_to = |offset: Option<u64>, asked: &Operation<'_>| {
+            let end = asked.lines().max().unwrap_or(0);
+            view.events.iter().take_while(|event| event.index < end).any(|event| {
+                matches!(&event.action, Action::Trimmed { topic: of, queue_id: id, min_offset }
+                    if of == topic && id == queue_id && Some(*min_offset) >= offset)
+            })
+        };
         let mut certain: (Option<u64>, Option<&Operation<'_>>) = (None, None);
         let mut possible: Vec<u64> = Vec::new();
         for operation in &self.places {
@@ -108,7 +115,8 @@ impl Reading<'_> {
                     // A group that left a place in one queue stands at the beginning of the others.
                     let at_begin = certain.0.is_none() && *offset == Some(0);
                     let may_be = offset.is_some_and(|offset| possible.contains(&offset));
-                    if *offset != certain.0 && !may_be && !at_begin {
+                    let is_overtaken = *offset > certain.0 && is_trimmed_to(*offset, operation);
+                    if *offset != certain.0 && !may_be && !at_begin && !is_overtaken {
                         let name = |offset: Option<u64>| {
                             offset.map_or_else(|| "none".to_owned(), |offset| offset.to_string())
                         };
@@ -195,6 +203,15 @@ mod tests {
             history.texts(Pull),
             [format!("{who} 12, and 9 was kept"), format!("{who} none, and 20 was kept"),]
         );
+    }
+
+    #[test]
+    fn retention_moves_a_place_to_the_beginning_of_its_queue() {
+        let mut history = History::new();
+        history.kept_offset(Phase::Ok, 5).trimmed(8).got_offset(Some(8));
+        assert_eq!(history.texts(Pull), [""; 0]);
+        history.got_offset(Some(9)).trimmed(20).got_offset(Some(3));
+        assert_eq!(history.texts(Pull).len(), 2, "not beyond it, and not back");
     }
 
     #[test]

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::member::WAIT;
-use super::native::{Client, Delivery, Role, end};
+use super::native::{Client, Delivery, Failed, Role, end};
 use super::queue::send_all;
 use super::sender::PAUSE;
 use super::{Context, Queue, Workload};
@@ -145,18 +145,21 @@ impl Puller {
             offset,
         };
         let operation = self.invoke(action(None));
-        match self.client.get_offset((&self.group, &self.topic), self.queue_id).await {
-            Ok(Some(offset)) => {
-                operation.ok(action(Some(offset)), None);
-                Some(offset)
-            }
-            Ok(None) => {
-                operation.ok(action(None), None);
-                let first = self.client.first_offset(&self.topic, self.queue_id).await;
-                if first.is_err() {
-                    tokio::time::sleep(PAUSE).await;
+        let asked = async {
+            let offset = self.client.get_offset((&self.group, &self.topic), self.queue_id).await?;
+            Ok::<_, Failed>((offset, self.client.first_offset(&self.topic, self.queue_id).await?))
+        };
+        match asked.await {
+            Ok((offset, min_offset)) => {
+                // Retention moves the offset of a group that it overtakes.
+                if min_offset > 0 {
+                    let (topic, queue_id) = (self.topic.clone(), self.queue_id);
+                    self.context
+                        .recorder
+                        .observe(Action::Trimmed { topic, queue_id, min_offset }, None);
                 }
-                first.ok()
+                operation.ok(action(offset), None);
+                Some(offset.unwrap_or(min_offset))
             }
             Err(failed) => {
                 failed.end(operation, action(None));
