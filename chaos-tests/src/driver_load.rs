@@ -186,7 +186,14 @@ impl Consumer {
 
     /// What it has received and acknowledged so far.
     pub fn operations(&self) -> Vec<Foreign> {
-        let events = self.driver.events(CONSUMER);
+        let mut events = self.driver.events(CONSUMER);
+        if self.driver.client == Client::ClassicGo {
+            // It repeats messages after brokers have restarted (docs/clients.md), and calls each delivery the first.
+            let mut seen = HashSet::new();
+            events.retain(|event| {
+                seen.insert((event["queue"].to_string(), event["offset"].as_u64()))
+            });
+        }
         let of = |event| received(&self.topic, &self.group, self.started_ns, event);
         events.iter().flat_map(of).collect()
     }
