@@ -77,7 +77,10 @@ pub(super) async fn interrupted(
             break;
         }
         let delay = Duration::from_millis(field.random.random_range(0..DELAY_MS_MAX));
-        if field.random.random_bool(INSTALLED_SHARE) {
+        let is_late = field.random.random_bool(INSTALLED_SHARE);
+        if hits.is_empty() && matches!(interruption, Interruption::Sender) {
+            // At once: to find the leader takes time, and a small snapshot arrives within a second.
+        } else if is_late {
             transfer.arrived().await;
         } else {
             tokio::time::sleep(delay).await;
