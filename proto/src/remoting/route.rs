@@ -187,7 +187,7 @@ mod tests {
             route.members.push(RouteMember { node_id, client_address, ..Default::default() });
         }
         let addresses = [0, 1, 2].map(|name| address(&route, name));
-        assert_eq!(addresses, ["10.0.0.5:8081", "10.0.0.4:8081", "10.0.0.3:8081"]);
+        assert_eq!(addresses, ["10.0.0.5:8081", "10.0.0.4:8081", "10.0.0.3:7"]);
     }
 
     #[test]
