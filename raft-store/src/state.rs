@@ -100,12 +100,12 @@ impl Batch {
         keys.iter().for_each(|key| self.writes.delete(key));
     }
 
-    /// Removes `key` without changing the state hash: for what nobody reads any more.
+    /// Removes `key` without changing the state hash. Only for keys that no command reads any more.
     pub fn delete_unhashed(&mut self, key: &[u8]) {
         self.writes.delete(key);
     }
 
-    /// The same for every key in `from..to`.
+    /// Removes every key in `from..to` (`to` exclusive) without changing the state hash.
     pub fn delete_range_unhashed(&mut self, from: &[u8], to: &[u8]) {
         self.writes.delete_range(from, to);
     }

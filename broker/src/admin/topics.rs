@@ -85,7 +85,7 @@ async fn forget_moved(node: &Node, name: &str) -> Result<(), Status> {
     let describe = wire::DescribeTopicRequest { name: name.clone(), this_node: false };
     let described = AdminClient::new(leader).describe_topic(in_time(TIMEOUT, describe)).await;
     if described.is_err_and(|error| error.code() == Code::NotFound) {
-        change(node, &deletion(node, name)).await?;
+        change(node, &node.topic_deletion(name)).await?;
     }
     Ok(())
 }
@@ -238,12 +238,8 @@ pub(super) async fn delete(
     request: wire::DeleteTopicRequest,
 ) -> Result<wire::DeleteTopicResponse, Status> {
     check_stays(node, &request.name)?;
-    define(node, &deletion(node, request.name)).await?;
+    define(node, &node.topic_deletion(request.name)).await?;
     Ok(wire::DeleteTopicResponse {})
-}
-
-fn deletion(node: &Node, name: String) -> Command {
-    Command::DeleteTopic(wire::DeleteTopic { name, in_steps: node.raft.feature_level() >= 1 })
 }
 
 /// Corrects the answer that a topic does not exist, if its broker group is down.

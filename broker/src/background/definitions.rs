@@ -224,8 +224,7 @@ async fn delete_moved(node: &Node, told: &wire::Definition) -> Result<(), Propos
     let has_moved = node.state.read().topic(&name).is_some_and(|topic| !topic.is_here());
     // Without times, the topic comes back.
     if has_moved && told.kind() == Kind::Topic && told.times.is_some() {
-        let delete = wire::DeleteTopic { name, in_steps: node.raft.feature_level() >= 1 };
-        node.proposer.propose(&Command::DeleteTopic(delete)).await?;
+        node.proposer.propose(&node.topic_deletion(name)).await?;
     }
     Ok(())
 }

@@ -184,6 +184,11 @@ impl Node {
         }
     }
 
+    /// The command that deletes a topic: in steps, if all nodes of the group support that.
+    pub(crate) fn topic_deletion(&self, name: String) -> Command {
+        Command::DeleteTopic(wire::DeleteTopic { name, in_steps: self.raft.feature_level() >= 1 })
+    }
+
     /// The id of a topic.
     ///
     /// # Errors

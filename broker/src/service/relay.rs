@@ -17,7 +17,6 @@ use serde::Serialize;
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Code;
 use tonic::Request;
@@ -224,12 +223,10 @@ impl Relay for RelayService {
         request: Request<Streaming<wire::RelayedCall>>,
     ) -> Result<Response<Self::CallsStream>, Status> {
         let (answers, mut answered) = mpsc::channel(STREAMED_WAITING_MAX);
-        let gone = CancellationToken::new();
         let answering = answer_all(self.node.clone(), request.into_inner(), answers);
-        self.threads.spawn(gone.clone().run_until_cancelled_owned(answering));
-        let until_gone = gone.drop_guard();
+        let answering = AbortOnDropHandle::new(self.threads.spawn(answering));
         Ok(Response::new(Box::pin(futures::stream::poll_fn(move |context| {
-            let _ = &until_gone;
+            let _ = &answering;
             answered.poll_recv(context).map(|answer| answer.map(Ok))
         }))))
     }

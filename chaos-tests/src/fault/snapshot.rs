@@ -78,11 +78,11 @@ pub(super) async fn interrupted(
         }
         let delay = Duration::from_millis(field.random.random_range(0..DELAY_MS_MAX));
         let is_late = field.random.random_bool(INSTALLED_SHARE);
-        if hits.is_empty() && matches!(interruption, Interruption::Sender) {
-            // At once: to find the leader takes time, and a small snapshot arrives within a second.
-        } else if is_late {
+        // The first sender is killed at once: finding the leader takes time, and a small snapshot arrives within a second.
+        let waits = !hits.is_empty() || !matches!(interruption, Interruption::Sender);
+        if waits && is_late {
             transfer.arrived().await;
-        } else {
+        } else if waits {
             tokio::time::sleep(delay).await;
         }
         hits.extend(transfer.interrupt(field, interruption, &links).await?);

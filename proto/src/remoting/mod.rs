@@ -246,7 +246,7 @@ mod tests {
         let frame = Frame::decode(bytes.freeze()).unwrap();
         assert_eq!((frame.code, frame.text("topic")), (105, "TBW102"));
         assert!(frame.number("queueId") == Some(3) && frame.is("batch"));
-        assert_eq!(frame.fields.get("none"), None);
+        assert_eq!((frame.fields.get("none"), frame.fields.iter().len()), (None, 3));
         assert!(frame.reads_standard_json() && !frame.is_one_way());
     }
 

@@ -33,8 +33,8 @@ const CLIENT_BYTES: usize = 2 << 10;
 const COPIED_MAX: usize = 1000;
 /// A client without an open stream lives on for this long after its last call: two missed heartbeats and some.
 const ALIVE_FOR: Duration = Duration::from_secs(25);
-/// Another node says every 30 s that a classic client is connected to it.
-const ELSEWHERE_FOR: Duration = Duration::from_secs(75);
+/// How long a heartbeat of a classic client is valid, also one that another node passed on. Clients send one every 30 s.
+pub(super) const HEARTBEAT_VALID_FOR: Duration = Duration::from_secs(75);
 
 /// One client instance.
 #[derive(Clone, Debug)]
@@ -72,7 +72,7 @@ impl Client {
         self.is_connected()
             || match self.profile.kind {
                 ClientKind::Classic => {
-                    self.elsewhere.values().any(|it| it.elapsed() < ELSEWHERE_FOR)
+                    self.elsewhere.values().any(|it| it.elapsed() < HEARTBEAT_VALID_FOR)
                 }
                 _ => self.seen.elapsed() < ALIVE_FOR,
             }

@@ -4,17 +4,15 @@
 //! default. RocketMQ keeps them apart by their groups. So a heartbeat removes only groups that its own source named before.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use raftmq_env::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::known::HEARTBEAT_VALID_FOR;
 use super::profile::Profile;
 
 /// Sources of one client id that are remembered. A process has up to three connections to a node.
 const SOURCES_MAX: usize = 32;
-/// How long a heartbeat counts. Clients send one every 30 s.
-const COUNTS_FOR: Duration = Duration::from_secs(75);
 
 /// Where a heartbeat came from.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,7 +34,7 @@ impl Sources {
         let producers = profile.producer_groups.iter().map(|name| producer_group(name));
         let named = consumers.chain(producers).collect();
         let before = self.remove(&source);
-        self.0.retain(|(_, heard, _)| heard.elapsed() < COUNTS_FOR);
+        self.0.retain(|(_, heard, _)| heard.elapsed() < HEARTBEAT_VALID_FOR);
         let is_of_others = |hash| {
             !before.contains(&hash) && self.0.iter().any(|(_, _, named)| named.contains(&hash))
         };

@@ -99,10 +99,11 @@ impl State {
     /// Forgets up to `count` lite topics of a deleted topic.
     pub(super) fn sweep_lite(&mut self, count: usize) {
         let Some((topic, from)) = self.deleted_parents.pop() else { return };
-        for (queue_id, lite) in topic.lite.each_from(from).take(count) {
+        let mut rest = topic.lite.each_from(from);
+        for (queue_id, lite) in rest.by_ref().take(count) {
             self.oldest.remove(&(lite.queue.first.enqueued_index, topic.record.id, queue_id));
         }
-        let next = topic.lite.each_from(from).nth(count).map(|(queue_id, _)| queue_id);
+        let next = rest.map(|(queue_id, _)| queue_id).next();
         match next {
             Some(next) => self.deleted_parents.push((topic, next)),
             None => self.gone.push(Box::new(topic)),
