@@ -197,9 +197,7 @@ fn introduce(
     profile: Profile,
 ) -> Result<(), Refused> {
     let caller = session.caller_called(caller, client_id, language);
-    session.service.heartbeat(&caller, profile)?;
-    session.identify(&caller);
-    Ok(())
+    Ok(session.service.heartbeat(&caller, profile, || session.identify(&caller))?)
 }
 
 /// Whether a name is short and safe to show to operators: control characters could take control of a terminal.

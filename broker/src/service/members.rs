@@ -83,16 +83,24 @@ impl Service {
         Ok(())
     }
 
-    /// The same with a heartbeat of a classic client, which names the groups of its own process.
+    /// The same with a heartbeat of a classic client, which names the groups of its own process. `open_stream` runs when
+    /// the client is known and before its groups are told: a new member that missed the notice would wait 20 s for its queues.
     ///
     /// # Errors
     /// See [`Self::introduce`].
-    pub(crate) fn heartbeat(&self, caller: &Caller, profile: Profile) -> Result<(), Refusal> {
+    pub(crate) fn heartbeat(
+        &self,
+        caller: &Caller,
+        profile: Profile,
+        open_stream: impl FnOnce(),
+    ) -> Result<(), Refusal> {
         let (clients, profile) = (&self.node.clients, of_user(caller, profile));
         if self.node.leading_term().is_none() {
             clients.forget_other_nodes(&caller.client_id);
         }
-        self.introduced(caller, clients.heartbeat(&caller.client_id, profile, None)?);
+        let changed = clients.heartbeat(&caller.client_id, profile, None)?;
+        open_stream();
+        self.introduced(caller, changed);
         Ok(())
     }
 
