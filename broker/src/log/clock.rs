@@ -38,9 +38,7 @@ pub fn not_before(earliest_ms: u64) -> u64 {
     CLOCK.with(|clock| {
         let mut clock = clock.lock();
         let clock = clock.get_or_insert(Clock::new(since_boot, wall_us));
-        let passed_us = since_boot.saturating_sub(clock.read_at).as_micros() as i64;
-        clock.advance(passed_us, wall_us);
-        clock.read_at = since_boot;
+        clock.advance_to(since_boot, wall_us);
         clock.take_off(ahead_us);
         clock.time_us = clock.time_us.max(earliest_us);
         (clock.time_us / 1000) as u64
@@ -63,6 +61,12 @@ impl Clock {
     fn take_off(&mut self, ahead_us: i64) {
         self.time_us -= ahead_us - self.taken_off_us;
         self.taken_off_us = ahead_us;
+    }
+
+    /// A thread that had to wait for the lock comes with an older time than the last one. That time has been counted.
+    fn advance_to(&mut self, since_boot: Duration, wall_us: i64) {
+        self.advance(since_boot.saturating_sub(self.read_at).as_micros() as i64, wall_us);
+        self.read_at = self.read_at.max(since_boot);
     }
 
     fn advance(&mut self, passed_us: i64, wall_us: i64) {
@@ -96,6 +100,15 @@ mod tests {
         let mut clock = clock();
         clock.advance(SECOND_US, HOUR_US + SECOND_US);
         assert_eq!(clock.time_us, HOUR_US + SECOND_US);
+    }
+
+    #[test]
+    fn a_thread_that_comes_late_does_not_make_the_clock_run_ahead() {
+        let mut clock = clock();
+        for seconds in [2, 1, 3] {
+            clock.advance_to(Duration::from_secs(seconds), HOUR_US + seconds as i64 * SECOND_US);
+        }
+        assert_eq!(clock.time_us, HOUR_US + 3 * SECOND_US);
     }
 
     #[test]
