@@ -7,8 +7,8 @@
 //! does not wait behind all that others send.
 //!
 //! Invariants: small commands of one client enter the log in the order they were submitted, and so do all checkouts; an
-//! entry costs at most [`ENTRY_BYTES_MAX`] (unless one command alone costs more), whether its commands are long or change
-//! much, and holds at most `COMMANDS_MAX` commands; the time in entries never goes back within a leadership.
+//! entry has at most [`ENTRY_BYTES_MAX`] and makes at most [`ENTRY_CHANGES_MAX`] changes, unless one command alone has more;
+//! the time in entries never goes back within a leadership.
 
 use std::collections::BTreeMap;
 use std::collections::HashMap;
@@ -36,6 +36,8 @@ use crate::state::command::Encoded;
 
 /// Bytes of commands in one entry, before a further one is begun.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
+/// Messages, deliveries or names that one entry changes. Each takes up to 10 µs to apply, and all other requests wait.
+const ENTRY_CHANGES_MAX: usize = COMMANDS_MAX / 2;
 /// Large entries under way. More would only make them smaller: the disk takes one flush at a time.
 const ENTRIES_UNDER_WAY: usize = 3;
 /// Commands of each kind that may wait. More, and callers wait for a place, in the order in which they came: this is more
@@ -357,18 +359,19 @@ impl Waiting {
             self.small.sort();
             self.large.sort();
         }
-        let mut bytes = first.command.cost();
+        let (mut bytes, mut changes) = (first.command.cost(), first.command.changes.max(1));
         let mut batch = vec![first];
-        while batch.len() < COMMANDS_MAX && bytes < ENTRY_BYTES_MAX {
+        while changes < ENTRY_CHANGES_MAX && bytes < ENTRY_BYTES_MAX {
             let Some(proposal) = self.small.take().or_else(|| self.large.take()) else { break };
             bytes += proposal.command.cost();
-            if bytes > ENTRY_BYTES_MAX {
+            changes += proposal.command.changes.max(1);
+            if bytes > ENTRY_BYTES_MAX || changes > ENTRY_CHANGES_MAX {
                 self.held = Some(proposal);
                 break;
             }
             batch.push(proposal);
         }
-        self.is_behind = batch.len() >= COMMANDS_MAX || bytes >= ENTRY_BYTES_MAX;
+        self.is_behind = changes >= ENTRY_CHANGES_MAX || bytes >= ENTRY_BYTES_MAX;
         self.is_shared = batch.len() > 1;
         self.under_way_max = if bytes < LARGE_BYTES { 1 } else { ENTRIES_UNDER_WAY };
         batch
@@ -476,10 +479,10 @@ mod tests {
         let (proposals, arriving) = mpsc::unbounded_channel();
         let (_large, large_arriving) = mpsc::unbounded_channel();
         let mut waiting = Waiting::new(Turns::new(arriving), Turns::new(large_arriving));
-        for number in 0..8 * COMMANDS_MAX {
+        for number in 0..8 * ENTRY_CHANGES_MAX {
             submit(&proposals, Some(number as u64 % 2), (number / 2 % 256) as u8);
         }
-        assert_eq!(next_entry(&mut waiting).await.len(), COMMANDS_MAX);
+        assert_eq!(next_entry(&mut waiting).await.len(), ENTRY_CHANGES_MAX);
         submit(&proposals, None, 1);
         submit(&proposals, Some(2), 1);
         submit(&proposals, None, 2);
@@ -495,7 +498,7 @@ mod tests {
         assert!(of_first.windows(2).all(|pair| pair[1] == pair[0].wrapping_add(1)));
         assert!(of_first.len().abs_diff(numbers_of(Some(1)).len()) <= 1);
         for _ in 2..8 {
-            assert_eq!(next_entry(&mut waiting).await.len(), COMMANDS_MAX);
+            assert_eq!(next_entry(&mut waiting).await.len(), ENTRY_CHANGES_MAX);
         }
         assert_eq!(next_entry(&mut waiting).await.len(), 4);
         assert!(waiting.small.left.is_empty());
@@ -521,7 +524,7 @@ mod tests {
         let (proposals, arriving) = mpsc::unbounded_channel();
         let mut waiting = Waiting::new(Turns::new(small_arriving), Turns::new(arriving));
         for client in 0..20 {
-            submit_changing(&proposals, Some(client), 0, 500);
+            submit_changing(&proposals, Some(client), 0, 250);
         }
         for _ in 0..10 {
             assert_eq!(next_entry(&mut waiting).await.len(), 2);

@@ -66,7 +66,7 @@ const KEY_HASHES_MAX: usize = u8::MAX as usize;
 /// Most commands of one entry; receipt nonces count on it.
 pub const COMMANDS_MAX: usize = 1024;
 /// Bytes for which each message, delivery or name counts that a command changes: to apply it takes as long as to write
-/// these, however small it is in the log. An entry of 1 MiB changes about 1000, which takes some 5 ms.
+/// these, however small it is in the log.
 const CHANGE_BYTES: usize = 1024;
 
 /// What the leader decided.
