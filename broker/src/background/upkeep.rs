@@ -37,6 +37,8 @@ const LATELY_MS: u64 = RENEW_BEFORE_MS + 2 * OWNER_GRACE_MS;
 const OLD_INTERVAL_MS: u64 = 1_000;
 /// And this many times as long as the last such look took.
 const OLD_AGAIN_AFTER: u64 = 20;
+/// Time between two looks for deliveries to renew. Each look passes over all that a dead client left behind.
+const RENEWALS_INTERVAL_MS: u64 = 1_000;
 /// Groups and topics that are looked at before others have their turn on this thread.
 const LOOKS_TOGETHER: usize = 64;
 /// How long a delivery waits for its first renewal: most are consumed before, and cost no entry in the log.
@@ -65,10 +67,10 @@ pub(crate) async fn run(node: Node, stop: CancellationToken) {
 }
 
 async fn run_deliveries(node: &Node) {
-    let mut old_from_ms = 0;
+    let mut next = NextLooks::default();
     loop {
         let term = node.until_leading().await;
-        if !process_due(node, term, &mut old_from_ms).await {
+        if !process_due(node, term, &mut next).await {
             let begun = Instant::now();
             tokio::time::sleep(LOOK_INTERVAL).await;
             let pause = begun.elapsed();
@@ -126,6 +128,15 @@ async fn sweep(node: &Node) {
     }
 }
 
+/// When to look again for what is not looked for each time, in milliseconds since 1970.
+#[derive(Default)]
+struct NextLooks {
+    /// Deliveries that are due for long.
+    old_ms: u64,
+    /// Deliveries to renew.
+    renewals_ms: u64,
+}
+
 /// Actions for deliveries that are due.
 #[derive(Default)]
 struct Due {
@@ -170,14 +181,13 @@ fn forget_ended(node: &Node, term: u64) -> Vec<wire::Unsubscribe> {
     unused
 }
 
-/// Returns whether there is more that cannot wait: clients that live must keep what they work on. `old_from_ms` is when to
-/// look again at what is due for long.
-async fn process_due(node: &Node, term: u64, old_from_ms: &mut u64) -> bool {
+/// Returns whether there is more that cannot wait: clients that live must keep what they work on.
+async fn process_due(node: &Node, term: u64, next: &mut NextLooks) -> bool {
     // From now on: see `Clients::is_alive`.
     node.clients.told_since(term);
     let now_ms = clock::not_before(node.state.read().time_ms);
     let mut due = Due::default();
-    let with_old = now_ms >= *old_from_ms;
+    let (with_old, with_renewals) = (now_ms >= next.old_ms, now_ms >= next.renewals_ms);
     let from_ms = if with_old { 0 } else { now_ms.saturating_sub(LATELY_MS) };
     let mut ids = Vec::from_iter(node.state.read().consumptions.ids_with_work(from_ms..now_ms + 1));
     let mut seen = HashSet::new();
@@ -185,11 +195,17 @@ async fn process_due(node: &Node, term: u64, old_from_ms: &mut u64) -> bool {
     let started = Instant::now();
     for together in ids.chunks(LOOKS_TOGETHER) {
         for ids in together {
+            if with_renewals {
+                collect_renewals(node, term, *ids, now_ms, &mut due);
+            }
             collect(node, term, *ids, now_ms, &mut due);
         }
         tokio::task::yield_now().await;
     }
     let took_ms = started.elapsed().as_millis() as u64;
+    if with_renewals && due.renew.len() < DUE_MAX {
+        next.renewals_ms = now_ms + RENEWALS_INTERVAL_MS;
+    }
     for ids in due.wake {
         node.lanes.wake_lane(ids);
     }
@@ -221,14 +237,14 @@ async fn process_due(node: &Node, term: u64, old_from_ms: &mut u64) -> bool {
     });
     futures::future::join_all(exhausted).await;
     if with_old && !more && has_all_exhausted {
-        *old_from_ms = now_ms + OLD_INTERVAL_MS.max(OLD_AGAIN_AFTER * took_ms);
+        next.old_ms = now_ms + OLD_INTERVAL_MS.max(OLD_AGAIN_AFTER * took_ms);
     }
     more
 }
 
 /// Adds what is to be done in one consumption, each kind within its own limit.
 fn collect(node: &Node, term: u64, ids: (u32, u32), now_ms: u64, due: &mut Due) {
-    collect_owned(node, term, ids, now_ms, due);
+    collect_overdue(node, term, ids, now_ms, due);
     let state = node.state.read();
     let Some(consumption) = state.consumptions.get(&ids) else { return };
     let max_attempts = state.groups.get(&ids.0).map_or(u32::MAX, |group| group.max_attempts);
@@ -248,12 +264,15 @@ fn collect(node: &Node, term: u64, ids: (u32, u32), now_ms: u64, due: &mut Due) 
     }
 }
 
-/// Adds deliveries that are kept for a client: to be renewed while it lives, and abandoned when it is gone.
-fn collect_owned(node: &Node, term: u64, ids: (u32, u32), now_ms: u64, due: &mut Due) {
-    // Before this time the grace is over, too.
-    let over_ms = (now_ms + 1).saturating_sub(OWNER_GRACE_MS);
-    // What a living client must not lose does not wait for what others left behind, of which there may be very much.
-    let soon = over_ms..now_ms + RENEW_BEFORE_MS + 1;
+/// The grace of an owner is over for deliveries whose time ends before this one.
+fn grace_over_ms(now_ms: u64) -> u64 {
+    (now_ms + 1).saturating_sub(OWNER_GRACE_MS)
+}
+
+/// Adds deliveries of living clients whose time is nearly over. They do not wait for what others left behind, of which there
+/// may be very much.
+fn collect_renewals(node: &Node, term: u64, ids: (u32, u32), now_ms: u64, due: &mut Due) {
+    let soon = grace_over_ms(now_ms)..now_ms + RENEW_BEFORE_MS + 1;
     each_owned(node, term, ids, now_ms, soon, |receipt, is_kept| {
         let has_room = due.renew.len() < DUE_MAX;
         if is_kept && has_room {
@@ -261,7 +280,11 @@ fn collect_owned(node: &Node, term: u64, ids: (u32, u32), now_ms: u64, due: &mut
         }
         has_room
     });
-    each_owned(node, term, ids, now_ms, 0..over_ms, |receipt, is_kept| {
+}
+
+/// Adds deliveries that were kept for a client and whose time is over: to be renewed if it lives, and abandoned if it is gone.
+fn collect_overdue(node: &Node, term: u64, ids: (u32, u32), now_ms: u64, due: &mut Due) {
+    each_owned(node, term, ids, now_ms, 0..grace_over_ms(now_ms), |receipt, is_kept| {
         let has_room = due.renew.len() < 2 * DUE_MAX && due.abandoned.len() < DUE_MAX;
         if has_room {
             let receipts = if is_kept { &mut due.renew } else { &mut due.abandoned };
@@ -374,11 +397,11 @@ pub(crate) mod tests {
         let (node, raft, _directory) = assemble_alone().await;
         let term = create(&node, 1).await;
         hand_out(&node, 0..DUE_MAX as u64 + 1, "", 1).await;
-        let mut old_from_ms = 0;
-        process_due(&node, term, &mut old_from_ms).await;
-        assert_eq!(old_from_ms, 0, "one is left");
-        process_due(&node, term, &mut old_from_ms).await;
-        assert!(old_from_ms > 0);
+        let mut next = NextLooks::default();
+        process_due(&node, term, &mut next).await;
+        assert_eq!(next.old_ms, 0, "one is left");
+        process_due(&node, term, &mut next).await;
+        assert!(next.old_ms > 0);
         raft.shutdown().await;
     }
 
@@ -387,13 +410,34 @@ pub(crate) mod tests {
         let (node, raft, _directory) = assemble_alone().await;
         let term = create(&node, 2).await;
         hand_out(&node, 0..1, "", 1).await;
-        let mut old_from_ms = 0;
+        let mut next = NextLooks::default();
         for is_looked_at in [true, false] {
-            process_due(&node, term, &mut old_from_ms).await;
+            process_due(&node, term, &mut next).await;
             // A look makes a lane.
             assert_eq!(!node.lanes.used(term).is_empty(), is_looked_at);
             node.lanes.forget((1, 1));
         }
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn renewals_are_looked_for_once_a_second_unless_some_are_left() {
+        let (node, raft, _directory) = assemble_alone().await;
+        let term = create(&node, 2).await;
+        let mut next = NextLooks::default();
+        let count = DUE_MAX as u64 + 1;
+        hand_out(&node, 0..count, "lives", clock::now_ms() + RENEW_BEFORE_MS).await;
+        for offset in 0..count {
+            let state = node.state.read();
+            let consumption = state.consumptions.get(&(1, 1)).unwrap();
+            let (_, receipt) = delivery(consumption, (1, 1), 0, offset).unwrap();
+            drop(state);
+            node.lanes.lane(term, (1, 1)).confirm(&receipt);
+        }
+        assert!(process_due(&node, term, &mut next).await);
+        assert_eq!(next.renewals_ms, 0, "one is left");
+        process_due(&node, term, &mut next).await;
+        assert!(next.renewals_ms > 0);
         raft.shutdown().await;
     }
 
@@ -409,7 +453,7 @@ pub(crate) mod tests {
         // Only this one has arrived.
         node.lanes.lane(term, (1, 1)).confirm(&receipt);
         // In the first round, whatever others left behind.
-        process_due(&node, term, &mut 0).await;
+        process_due(&node, term, &mut NextLooks::default()).await;
         let record = node.state.read().delivery(&receipt).and_then(Delivery::out).cloned();
         let kept_until_ms = record.unwrap().visible_at_ms;
         assert!(kept_until_ms > soon_ms, "it goes to somebody else");
@@ -426,7 +470,7 @@ pub(crate) mod tests {
             is_renewed(state.delivery(&receipt).and_then(Delivery::out).unwrap())
         };
         let look = async || {
-            process_due(&node, term, &mut 0).await;
+            process_due(&node, term, &mut NextLooks::default()).await;
             receipts.map(is_renewed)
         };
         assert_eq!(look().await, [false, false], "most are consumed at once");
