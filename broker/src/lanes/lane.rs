@@ -15,6 +15,7 @@
 //!
 //! Not here: which messages a receive gets (`select`), and lite topics (`lite`).
 
+use std::collections::BTreeMap;
 use std::collections::HashMap;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -58,6 +59,8 @@ const AHEAD_MAX: usize = 131_072;
 /// Deliveries that wait for their first renewal; each takes 48 bytes. The oldest make room for others, and are renewed when
 /// their time is nearly over.
 const ARRIVED_MAX: usize = 65_536;
+/// Confirmed deliveries that a clean-up looks at in one step: receives wait for their lock.
+const CONFIRMED_STEP: usize = 1024;
 
 /// One consumer group in one topic.
 pub(crate) struct Lane {
@@ -70,7 +73,7 @@ pub(crate) struct Lane {
     /// group of classic consumers, held by the member that stores where the group begins.
     pub(crate) reading: Semaphore,
     /// Deliveries that went to their client in this leadership: nonce by (queue id, offset).
-    confirmed: Mutex<HashMap<(u32, u64), u64>>,
+    confirmed: Mutex<BTreeMap<(u32, u64), u64>>,
     filters: Mutex<Filters>,
     /// For the one receive or pull that looks at properties of messages, see [`Lanes::turn_to_judge`].
     pub(crate) judging: Arc<Semaphore>,
@@ -479,19 +482,26 @@ impl Lane {
     pub(crate) fn forget_ended(&self, state: &SharedState, ids: (u32, u32)) {
         self.reservations.lock().ahead.clear();
         self.lite.forget_gone(state, ids);
-        let known: Vec<_> =
-            self.confirmed.lock().iter().map(|(place, nonce)| (*place, *nonce)).collect();
-        let ended = state.find_all(&known, |state, (place, nonce)| {
-            let consumption = state.consumptions.get(&ids);
-            let record = consumption.and_then(|it| it.delivery(place.0, place.1)?.out());
-            record.is_none_or(|record| record.nonce != *nonce).then_some((*place, *nonce))
-        });
-        let mut confirmed = self.confirmed.lock();
-        for (place, nonce) in ended {
-            // Another delivery may have been confirmed meanwhile.
-            if confirmed.get(&place) == Some(&nonce) {
-                confirmed.remove(&place);
+        let mut from = (0, 0);
+        loop {
+            let confirmed = self.confirmed.lock();
+            let next = confirmed.range(from..).take(CONFIRMED_STEP);
+            let known = Vec::from_iter(next.map(|(position, nonce)| (*position, *nonce)));
+            drop(confirmed);
+            let ended = state.find_all(&known, |state, (position, nonce)| {
+                let consumption = state.consumptions.get(&ids);
+                let record = consumption.and_then(|it| it.delivery(position.0, position.1)?.out());
+                record.is_none_or(|record| record.nonce != *nonce).then_some((*position, *nonce))
+            });
+            let mut confirmed = self.confirmed.lock();
+            for (position, nonce) in ended {
+                // Another delivery may have been confirmed meanwhile.
+                if confirmed.get(&position) == Some(&nonce) {
+                    confirmed.remove(&position);
+                }
             }
+            let Some(((queue_id, offset), _)) = known.get(CONFIRMED_STEP - 1) else { return };
+            from = (*queue_id, offset + 1);
         }
     }
 }
