@@ -162,10 +162,9 @@ def missed(lines):
     """What is not as docs/performance.md wants it."""
     for row in lines:
         if "beside" in row:
-            alone = row["alone"]
-            if row["messages_per_s"] < 0.85 * alone["messages_per_s"]:
+            if row["rate_ratio"] < 0.85:
                 yield f"less than 85 % of the sends beside {row['beside']}"
-            if row["p99_us"] > 2 * alone["p99_us"]:
+            if row["p99_ratio"] > 2:
                 yield f"more than twice the p99 beside {row['beside']}"
             if row["errors"] or row["slow_applies"]:
                 yield f"{row['errors']} failed sends and {row['slow_applies']} slow applies beside {row['beside']}"
@@ -180,10 +179,9 @@ def tables(lines):
     yield "|---|---|---|---|---|---|---|"
     for row in lines:
         if "beside" in row:
-            rate, p99, alone = row["messages_per_s"], row["p99_us"], row["alone"]
             yield (
-                f"| {readable(row['beside'])} | {rate:,.0f} | {100 * rate / alone['messages_per_s']:.0f} % "
-                f"| {p99 / 1000:.1f} | {p99 / alone['p99_us']:.1f} | {row['slow_applies']} "
+                f"| {readable(row['beside'])} | {row['messages_per_s']:,.0f} | {100 * row['rate_ratio']:.0f} % "
+                f"| {row['p99_us'] / 1000:.1f} | {row['p99_ratio']:.1f} | {row['slow_applies']} "
                 f"| {row['idle_processors']:.2f} |"
             )
     yield "\n| memory of the broker for each | bytes | measured with |\n|---|---|---|"

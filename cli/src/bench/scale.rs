@@ -166,6 +166,9 @@ struct Row {
     #[serde(flatten)]
     sends: Sends,
     alone: Sends,
+    /// Medians of the ratios within each round: the speed of a machine changes less within a round than between rounds.
+    rate_ratio: f64,
+    p99_ratio: f64,
     /// Processors that the broker uses while the other one is measured, if its process is known.
     idle_processors: Option<f64>,
     /// Log entries that took longer than 10 ms to apply: everything else waits for that.
@@ -226,17 +229,18 @@ impl Beside {
 
 impl Sends {
     fn median(all: &[Self]) -> Self {
-        let median = |value: fn(&Self) -> f64| {
-            let mut values = Vec::from_iter(all.iter().map(value));
-            values.sort_by(f64::total_cmp);
-            values[values.len() / 2]
-        };
         Self {
-            messages_per_s: median(|sends| sends.messages_per_s),
-            p99_us: median(|sends| sends.p99_us),
+            messages_per_s: median(all.iter().map(|sends| sends.messages_per_s)),
+            p99_us: median(all.iter().map(|sends| sends.p99_us)),
             errors: all.iter().map(|sends| sends.errors).sum(),
         }
     }
+}
+
+fn median(values: impl Iterator<Item = f64>) -> f64 {
+    let mut values = Vec::from_iter(values);
+    values.sort_by(f64::total_cmp);
+    values[values.len() / 2]
 }
 
 impl Scale {
@@ -265,26 +269,34 @@ impl Scale {
         let value = beside.to_possible_value();
         let name = value.and_then(|value| value.get_help().map(ToString::to_string));
         let name = name.unwrap_or_default();
+        let ratio = |value: fn(&Sends) -> f64| {
+            median(iter::zip(&sends, &alone).map(|(sends, alone)| value(sends) / value(alone)))
+        };
         let row = Row {
             beside: if count == 0 { name } else { format!("{count} {name}") },
             sends: Sends::median(&sends),
             alone: Sends::median(&alone),
+            rate_ratio: ratio(|sends| sends.messages_per_s),
+            p99_ratio: ratio(|sends| sends.p99_us),
             idle_processors: worked.map(|worked| worked.as_secs_f64() / idle.as_secs_f64()),
             slow_applies: self.slow_applies().await.saturating_sub(slow_before),
         };
-        self.output.print(&row, |Row { beside, sends, alone, idle_processors, slow_applies }| {
-            let when_idle = |it: f64| format!(", {it:.2} processors when idle");
-            let idle = idle_processors.map(when_idle).unwrap_or_default();
-            format!(
-                "{:.0} sends/s, {:.0} % of alone; p99 {:.1} ms, {:.1} times alone; {} errors, \
+        self.output.print(
+            &row,
+            |Row { beside, sends, alone, idle_processors, slow_applies, .. }| {
+                let when_idle = |it: f64| format!(", {it:.2} processors when idle");
+                let idle = idle_processors.map(when_idle).unwrap_or_default();
+                format!(
+                    "{:.0} sends/s, {:.0} % of alone; p99 {:.1} ms, {:.1} times alone; {} errors, \
                  {slow_applies} slow applies{idle}  beside {beside}",
-                sends.messages_per_s,
-                100.0 * sends.messages_per_s / alone.messages_per_s,
-                sends.p99_us / 1e3,
-                sends.p99_us / alone.p99_us,
-                sends.errors + alone.errors,
-            )
-        })
+                    sends.messages_per_s,
+                    100.0 * row.rate_ratio,
+                    sends.p99_us / 1e3,
+                    row.p99_ratio,
+                    sends.errors + alone.errors,
+                )
+            },
+        )
     }
 
     async fn send(&self, endpoint: &EndpointArgs) -> Result<Sends, Failure> {
