@@ -65,11 +65,14 @@ async fn ten_leaders_die(
     failed_max: fn(Client) -> usize,
 ) -> anyhow::Result<()> {
     let directory = paths::scratch(scratch)?;
+    // Not later: a compiler would take the processors from the clients that run by then.
+    for client in clients {
+        client.build()?;
+    }
     let mut cluster = Cluster::start(&directory, Size::default()).await?;
     let endpoint = cluster.endpoint();
     let mut load = Vec::new();
     for &client in clients {
-        client.build()?;
         let (name, kind) = (client.name(), client.consumers()[0]);
         cluster.create(&[name.to_owned()], &[name.to_owned()]).await?;
         let consumer = Consumer::start(client, kind, &directory, &endpoint, name, name).await?;

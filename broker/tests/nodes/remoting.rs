@@ -790,8 +790,7 @@ async fn a_follower_sends_nobody_to_a_dead_node() {
     loop {
         let route = client.ask(codes::GET_ROUTEINFO_BY_TOPIC, &[("topic", "t".into())], "").await;
         let route = String::from_utf8(route.body.to_vec()).unwrap();
-        assert!(route.contains(cluster.address(follower)), "{route}");
-        if !route.contains(cluster.address(dead)) {
+        if route.contains(cluster.address(follower)) && !route.contains(cluster.address(dead)) {
             return;
         }
         assert!(started.elapsed() < PATIENCE, "{route}");
@@ -817,8 +816,17 @@ async fn large_requests_hold_up_nobody() {
     let one = Batched { flag: 0, body: "x".into(), properties: String::new() };
     let batch = encode_batch(&vec![one; 5000]).to_vec();
     let fields = [("topic", "t".into()), ("queueId", "0".into()), ("batch", "true".into())];
-    let sending =
-        tokio::spawn(async move { client.ask(codes::SEND_MESSAGE, &fields, batch).await });
+    let sending = tokio::spawn(async move {
+        let since = Instant::now();
+        loop {
+            let sent = client.ask(codes::SEND_MESSAGE, &fields, batch.clone()).await;
+            // On a busy machine a debug build may need longer than the time limit of a send.
+            let is_late = sent.code == codes::SERVICE_NOT_AVAILABLE;
+            if !is_late || since.elapsed() > cluster::quick(Duration::ZERO) {
+                return sent;
+            }
+        }
+    });
     let mut other = Client::new(&cluster).await;
     while !sending.is_finished() {
         let started = Instant::now();

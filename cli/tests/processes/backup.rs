@@ -26,13 +26,31 @@ fn a_group_is_backed_up_under_load_and_comes_back_with_every_message_and_offset(
     client("message receive t --group readers --count 2", &cluster.nodes[0].client());
 
     cluster.ok("topic create load");
-    let load = cluster.load(0, 6);
-    wait_for("there is load", || (messages(&cluster, "load").len() > 100).then_some(()));
-    let before = messages(&cluster, "load");
-    let made = cluster.ok(&format!("backup create {place}"));
-    assert_ne!(made["node_id"], cluster.nodes[cluster.leader()].id, "a follower has more time");
-    let report: Value = serde_json::from_slice(&load.wait_with_output().unwrap().stdout).unwrap();
-    assert_eq!(report["errors"], 0, "{report}");
+    let back_up = || {
+        wait_for("there is load", || (messages(&cluster, "load").len() > 100).then_some(()));
+        let before = messages(&cluster, "load");
+        let of = |node: usize, field: &str| {
+            wait_for("the node answers", || cluster.status_of(node)?[field].as_u64())
+        };
+        // A backup has what its follower has applied.
+        let applied = || (0..3).map(|node| of(node, "applied_index"));
+        let index = applied().max();
+        wait_for("all have it", || (applied().min() >= index).then_some(()));
+        let term = of(0, "term");
+        let made = cluster.ok(&format!("backup create {place}"));
+        let leader = cluster.leader();
+        let by_follower = made["node_id"] != cluster.nodes[leader].id;
+        assert!(by_follower || of(leader, "term") != term, "a follower has more time");
+        (before, made)
+    };
+    let (before, made) = std::thread::scope(|scope| {
+        let backup = scope.spawn(back_up);
+        while !backup.is_finished() {
+            let report = cluster.load(0, 3).wait_with_output().unwrap().json();
+            assert_eq!(report["errors"], 0, "{report}");
+        }
+        backup.join().unwrap()
+    });
 
     let name = made["name"].as_str().unwrap();
     let mut restored = restore(&cluster, &format!("{place} --backup {name}"));

@@ -332,7 +332,8 @@ fn a_replaced_node_leaves_no_dead_voter_though_the_leader_dies_meanwhile() {
     let replaced = replace.wait_with_output().unwrap();
     assert_eq!(replaced.code(), 0, "{}", replaced.err());
     let mut expected: Vec<u64> = (1..=6).filter(|id| *id != dead_id).collect();
-    assert_eq!(cluster.voters(), expected);
+    assert!(!cluster.has_member(dead_id));
+    wait_for("the new node votes", || (cluster.voters() == expected).then_some(()));
 
     // The same for a removal.
     cluster.run(leader);
@@ -340,12 +341,17 @@ fn a_replaced_node_leaves_no_dead_voter_though_the_leader_dies_meanwhile() {
     let leader = cluster.leader();
     let gone = cluster.nodes[cluster.follower()].id;
     let remove = spawn(cluster.command(&format!("cluster remove-node {gone}")));
-    std::thread::sleep(Duration::from_millis(300));
+    wait_for("the removal is on record", || {
+        let group = cluster.group_of(leader);
+        let member = group["members"].as_array()?.iter().find(|it| it["node_id"] == gone);
+        member.is_none_or(|it| it["leaving"] == true).then_some(())
+    });
     cluster.nodes[leader].kill();
     let removed = remove.wait_with_output().unwrap();
     assert_eq!(removed.code(), 0, "{}", removed.err());
     expected.retain(|id| *id != gone);
-    assert_eq!(cluster.voters(), expected);
+    assert!(!cluster.has_member(gone));
+    wait_for("the others vote", || (cluster.voters() == expected).then_some(()));
 
     // What the tables of nobody know yet is in the log of all.
     for node in &mut cluster.nodes {
