@@ -243,7 +243,7 @@ bench-scale: build-release
 # Needs Java 17 and Maven, as make compare does.
 bench-peers: build build-release
 	python3 docs/bench_peers.py
-	RAFTMQ_BIN=$(CARGO_TARGET_DIR)/release/raftmq RUST_LOG=info $(TEST) --test migrate -- --ignored --nocapture
+	JUDGE_SPEED=1 RAFTMQ_BIN=$(CARGO_TARGET_DIR)/release/raftmq RUST_LOG=info $(TEST) --test migrate -- --ignored --nocapture
 
 k8s-test: build-release
 	deploy/k8s-test.sh

@@ -58,11 +58,15 @@ def measure(command):
             if not endpoint:
                 sys.exit(f"{command}: did not start")
             # Java compiles what is used much.
-            send(endpoint[0], 64)
+            for _ in range(5 if "rocketmq" in command else 1):
+                # A proxy that has just started may be too slow for the first call.
+                with contextlib.suppress(subprocess.CalledProcessError):
+                    send(endpoint[0], 64)
             for in_flight in IN_FLIGHT:
                 before = used(server.pid)
                 sent = send(endpoint[0], in_flight)
                 each = [(now - then) / max(sent["messages"], 1) for now, then in zip(used(server.pid), before)]
+                print(f"{in_flight} in flight: {sent['messages_per_s']:,.0f}/s, {sent['errors']} errors", file=sys.stderr)
                 yield {**sent, "server_us": each[0], "switches": each[1]}
         finally:
             server.terminate()
