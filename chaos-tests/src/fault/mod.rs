@@ -49,7 +49,8 @@ pub enum Fault {
     Pause(Target),
     /// Each broker is stopped as an operator does it (SIGTERM) and started again, one after the other.
     RollingRestart,
-    /// The same, and each is away until routes are without it, as when a machine restarts.
+    /// The same, and each is away until routes are without it, as when a machine restarts. The next one goes
+    /// when clients have had time to connect again.
     SlowRollingRestart,
     /// The same with an earlier version, which they run until the next rolling restart.
     Downgrade,

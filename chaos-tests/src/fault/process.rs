@@ -122,6 +122,10 @@ async fn restart_with(
     field.begins(0..all);
     let mut restarted = 0;
     for broker in 0..all {
+        if broker > 0 {
+            // gRPC connects again after pauses that grow up to the time that a broker was away. Operators wait for 35 s.
+            tokio::time::sleep(away).await;
+        }
         let before = field.cluster.pid(broker).context("it is down")?;
         field.cluster.set_binary(broker, binary.to_owned());
         field.cluster.stop(broker).await?;
