@@ -215,6 +215,6 @@ if failures:
 if not wanted:
     page = ROOT / "docs" / "performance.md"
     # Up to the next heading.
-    page.write_text(re.sub(r"\| beside .*?\n(?=\n## )", lambda _: text, page.read_text(), flags=re.DOTALL))
+    page.write_text(re.sub(r"\| beside .*?\n(?=\n#)", lambda _: text, page.read_text(), flags=re.DOTALL))
 if misses := list(missed(lines)):
     sys.exit("\n".join(misses))
