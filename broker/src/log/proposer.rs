@@ -336,8 +336,12 @@ impl Waiting {
 
     /// The command with which an entry begins. `None`: nobody submits any more.
     async fn next(&mut self) -> Option<Proposal> {
-        let next = match self.held.take() {
-            Some(held) => Some(held),
+        // Otherwise large commands would wait for as long as each entry leaves a small one behind.
+        let is_small = |held: &Proposal| held.command.cost() < LARGE_BYTES;
+        let may_overtake = self.large_first && self.held.as_ref().is_some_and(is_small);
+        let large = if may_overtake { self.large.take() } else { None };
+        let next = match large.or_else(|| self.held.take()) {
+            Some(next) => Some(next),
             None if self.large_first => tokio::select! {
                 biased;
                 Some(large) = self.large.next() => Some(large),
@@ -349,7 +353,7 @@ impl Waiting {
                 large = self.large.next() => large,
             },
         };
-        self.large_first = next.as_ref().is_some_and(|next| next.command.cost() < LARGE_BYTES);
+        self.large_first = next.as_ref().is_some_and(is_small);
         next
     }
 
@@ -362,7 +366,8 @@ impl Waiting {
         let (mut bytes, mut changes) = (first.command.cost(), first.command.changes.max(1));
         let mut batch = vec![first];
         while changes < ENTRY_CHANGES_MAX && bytes < ENTRY_BYTES_MAX {
-            let Some(proposal) = self.small.take().or_else(|| self.large.take()) else { break };
+            let small = self.held.take().or_else(|| self.small.take());
+            let Some(proposal) = small.or_else(|| self.large.take()) else { break };
             bytes += proposal.command.cost();
             changes += proposal.command.changes.max(1);
             if bytes > ENTRY_BYTES_MAX || changes > ENTRY_CHANGES_MAX {
@@ -502,6 +507,20 @@ mod tests {
         }
         assert_eq!(next_entry(&mut waiting).await.len(), 4);
         assert!(waiting.small.left.is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_large_command_does_not_wait_for_a_backlog_of_small_ones() {
+        let (small, small_arriving) = mpsc::unbounded_channel();
+        let (large, large_arriving) = mpsc::unbounded_channel();
+        let mut waiting = Waiting::new(Turns::new(small_arriving), Turns::new(large_arriving));
+        // They do not fill an entry exactly.
+        (0..200).for_each(|number| submit_changing(&small, Some(1), number, 10));
+        let mut commands = next_entry(&mut waiting).await;
+        submit_changing(&large, Some(2), 0, ENTRY_CHANGES_MAX);
+        assert_eq!(next_entry(&mut waiting).await, [(Some(2), 0)]);
+        commands.extend(next_entry(&mut waiting).await);
+        assert!((0..).zip(commands).all(|(number, command)| command == (Some(1), number)));
     }
 
     #[tokio::test]
