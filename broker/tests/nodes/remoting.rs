@@ -154,6 +154,24 @@ impl Client {
         String::from_utf8(listed.body.to_vec()).unwrap()
     }
 
+    /// Waits until the group has just these members. Returns when the first list with other ones came, if any did.
+    async fn until_listed(&mut self, ids: &[&str]) -> Option<Instant> {
+        let (started, mut first_wrong) = (Instant::now(), None);
+        let group = [("consumerGroup", "g".to_owned())];
+        loop {
+            let answer = self.ask(codes::GET_CONSUMER_LIST_BY_GROUP, &group, "").await;
+            if answer.code == codes::SUCCESS {
+                let listed: serde_json::Value = serde_json::from_slice(&answer.body).unwrap();
+                if listed["consumerIdList"] == json!(ids) {
+                    return first_wrong;
+                }
+                first_wrong = first_wrong.or(Some(Instant::now()));
+            }
+            assert!(started.elapsed() < PATIENCE, "{answer:?}");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+
     async fn heartbeat(&mut self, id: &str, tag: &str, version: i64) {
         let subscription = json!({ "topic": "t", "subString": tag, "subVersion": version });
         let consumer = json!({ "groupName": "g", "subscriptionDataSet": [subscription] });
@@ -740,6 +758,31 @@ async fn a_lock_survives_the_leader() {
     cluster.stop_node(leader).await;
     let got = [gets_lock("b").await, gets_lock("a").await];
     assert!(got == [false, true] || since.elapsed() > RELIED_ON, "b and a got {got:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_leader_lists_the_members_that_followers_know() {
+    /// A leader does not wait for the members at a node that has been silent for so long.
+    const SILENT_AFTER: Duration = Duration::from_secs(2);
+    let mut cluster = Cluster::start(3).await;
+    cluster.create("t", "g").await;
+    cluster.agree().await;
+    let leader = cluster.leader().await;
+    // One at each follower: whichever leads next has to learn of the other.
+    let mut members = Vec::new();
+    for (id, node) in [("a", (leader + 1) % 3), ("b", (leader + 2) % 3)] {
+        let mut member = Client(TcpStream::connect(cluster.address(node)).await.unwrap());
+        member.heartbeat(id, "*", 1).await;
+        members.push(member);
+    }
+    let since = Instant::now();
+    // Without handing over, so that the next leader has heard from the other follower when it begins.
+    cluster.nodes[leader].take().unwrap().stop().await;
+    let asking = members.iter_mut().map(|member| member.until_listed(&["a", "b"]));
+    for incomplete in futures::future::join_all(asking).await.into_iter().flatten() {
+        let after = incomplete.duration_since(since);
+        assert!(after > SILENT_AFTER, "a list lacked a member after {after:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
