@@ -172,6 +172,38 @@ impl Client {
         }
     }
 
+    /// Waits for a route with two of three nodes: without the one that is `dead`, or else without the leader. Returns it,
+    /// and the node of each broker name.
+    async fn until_routed(
+        &mut self,
+        cluster: &Cluster,
+        topic: &str,
+        dead: Option<usize>,
+    ) -> (serde_json::Value, Vec<usize>) {
+        let started = Instant::now();
+        let fields = [("topic", topic.to_owned())];
+        loop {
+            let answer = self.ask(codes::GET_ROUTEINFO_BY_TOPIC, &fields, "").await;
+            let left_out = match dead {
+                Some(node) => node,
+                None => cluster.leader().await,
+            };
+            // A follower may not have the topic yet.
+            let route: serde_json::Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+            let node_of = |name: usize| {
+                let address = route["brokerDatas"][name]["brokerAddrs"]["0"].as_str();
+                (0..3).find(|node| address == Some(cluster.address(*node)))
+            };
+            let nodes: Vec<usize> = (0..3).filter_map(node_of).collect();
+            let unused: Vec<usize> = (0..3).filter(|node| !nodes.contains(node)).collect();
+            if nodes.len() == 3 && unused == [left_out] {
+                return (route, nodes);
+            }
+            assert!(started.elapsed() < PATIENCE, "all but node {left_out} are due: {answer:?}");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+
     async fn heartbeat(&mut self, id: &str, tag: &str, version: i64) {
         let subscription = json!({ "topic": "t", "subString": tag, "subVersion": version });
         let consumer = json!({ "groupName": "g", "subscriptionDataSet": [subscription] });
@@ -822,23 +854,18 @@ async fn a_group_misses_nothing_of_a_new_topic_that_a_follower_does_not_have_yet
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_sends_nobody_to_a_dead_node() {
+async fn routes_leave_a_dead_node_and_return_to_followers_when_it_is_back() {
     let mut cluster = Cluster::start(3).await;
     cluster.create("t", "g").await;
     let leader = cluster.leader().await;
     let (dead, follower) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.stop_node(dead).await;
     let mut client = Client(TcpStream::connect(cluster.address(follower)).await.unwrap());
-    let started = Instant::now();
-    loop {
-        let route = client.ask(codes::GET_ROUTEINFO_BY_TOPIC, &[("topic", "t".into())], "").await;
-        let route = String::from_utf8(route.body.to_vec()).unwrap();
-        if route.contains(cluster.address(follower)) && !route.contains(cluster.address(dead)) {
-            return;
-        }
-        assert!(started.elapsed() < PATIENCE, "{route}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    // The leader stands in for it.
+    client.until_routed(&cluster, "t", Some(dead)).await;
+    cluster.start_node(dead).await;
+    cluster.ready().await;
+    client.until_routed(&cluster, "t", None).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
