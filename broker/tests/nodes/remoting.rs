@@ -869,6 +869,54 @@ async fn routes_leave_a_dead_node_and_return_to_followers_when_it_is_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_topic_with_one_queue_takes_messages_when_the_node_of_its_name_is_dead() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.create("t", "g").await;
+    let one = wire::CreateTopicRequest { name: "one".into(), queue_count: 1, ..Default::default() };
+    cluster.admin(cluster.leader().await).await.create_topic(one).await.unwrap();
+    cluster.agree().await;
+    let (route, nodes) = Client::new(&cluster).await.until_routed(&cluster, "one", None).await;
+    let counts = |key: &str| [0_usize, 1, 2].map(|name| route["queueDatas"][name][key].as_u64());
+    assert_eq!(counts("readQueueNums"), [Some(1), Some(0), Some(0)], "{route}");
+    assert_eq!(counts("writeQueueNums"), [Some(1); 3], "{route}");
+    let (dead, next) = (nodes[0], nodes[1]);
+    assert_ne!(dead, next, "{route}");
+    cluster.stop_node(dead).await;
+
+    // A producer still has that route, and goes on to the next name.
+    let mut producer = Client(TcpStream::connect(cluster.address(next)).await.unwrap());
+    let fields = [
+        ("bname", "broker-a.1".to_owned()),
+        ("topic", "one".to_owned()),
+        ("queueId", "0".to_owned()),
+        ("properties", "UNIQ_KEY\u{1}id\u{2}".to_owned()),
+    ];
+    let started = Instant::now();
+    loop {
+        let sent = producer.ask(codes::SEND_MESSAGE, &fields, "x").await;
+        if sent.code == codes::SUCCESS {
+            break;
+        }
+        assert_eq!(sent.code, codes::SERVICE_NOT_AVAILABLE, "{sent:?}");
+        assert!(started.elapsed() < PATIENCE, "{sent:?}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+
+    // A consumer finds it in the only queue, where the next route has the first name.
+    let (_, nodes) = producer.until_routed(&cluster, "one", Some(dead)).await;
+    let mut consumer = Client(TcpStream::connect(cluster.address(nodes[0])).await.unwrap());
+    let started = Instant::now();
+    loop {
+        let bodies = consumer.bodies("one").await;
+        if bodies == ["x"] {
+            return;
+        }
+        assert!(started.elapsed() < PATIENCE, "{bodies:?}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn large_requests_hold_up_nobody() {
     let (cluster, mut client) = start().await;
     let queue = json!({ "topic": "t", "brokerName": "broker-a.0", "queueId": 0 });
