@@ -339,6 +339,33 @@ async fn connections_with_unknown_requests_make_room_for_clients() {
     }
 }
 
+#[tokio::test]
+async fn classic_clients_get_routes_at_their_own_port() {
+    // While this is held no other test gets the number, and it is free at another address.
+    let held = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = format!("127.0.0.2:{}", held.local_addr().unwrap().port());
+    let with_port = Config { remoting_listen: Some(address.clone()), ..config() };
+    let server = NameServer::start(with_port, handle()).await.unwrap();
+    let url = format!("http://{}", server.client_address());
+    let channel = Endpoint::from_shared(url).unwrap().connect_lazy();
+    let register = RegisterRequest { route: Some(route()), ttl_ms: 60_000 };
+    NameServerClient::new(channel).register(register).await.unwrap();
+
+    let mut client = TcpStream::connect(address.as_str()).await.unwrap();
+    for (code, broker) in [
+        (codes::GET_ROUTEINFO_BY_TOPIC, "/brokerDatas/0"),
+        (codes::GET_BROKER_CLUSTER_INFO, "/brokerAddrTable/broker-a.0"),
+    ] {
+        client.write_all(&Frame::request(code).with("topic", "demo").encode()).await.unwrap();
+        let read = tokio::time::timeout(Duration::from_secs(60), read_frame(&mut client, |_| true));
+        let answer = read.await.expect("no answer in time").unwrap().unwrap();
+        assert_eq!(answer.code, codes::SUCCESS, "{}", answer.remark);
+        let body: serde_json::Value = serde_json::from_slice(&answer.body).unwrap();
+        let found = body.pointer(broker).and_then(|it| it["brokerAddrs"]["0"].as_str());
+        assert_eq!(found, Some("127.0.0.1:8181"), "{body}");
+    }
+}
+
 async fn start() -> (NameServer, Channel) {
     let server = NameServer::start(config(), handle()).await.unwrap();
     let url = format!("http://{}", server.client_address());
