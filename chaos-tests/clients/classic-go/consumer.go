@@ -53,7 +53,7 @@ func delivered(id string, message *primitive.MessageExt) {
 	write(map[string]any{
 		"at_ms":      time.Now().UnixMilli(),
 		"id":         id,
-		"body":       string(message.Body),
+		"body":       toText(message.Body),
 		"topic":      message.Topic,
 		"tag":        message.GetTags(),
 		"keys":       message.GetKeys(),
@@ -62,6 +62,7 @@ func delivered(id string, message *primitive.MessageExt) {
 		"queue":      queue,
 		"offset":     message.QueueOffset,
 		"born_ms":    message.BornTimestamp,
+		"born_host":  message.BornHost,
 		"properties": message.GetProperties(),
 	})
 }

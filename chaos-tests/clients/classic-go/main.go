@@ -118,6 +118,24 @@ func write(line map[string]any) {
 	fmt.Println(string(text))
 }
 
+// A byte for each character of a Latin-1 text.
+func toBytes(text string) []byte {
+	body := make([]byte, 0, len(text))
+	for _, character := range text {
+		body = append(body, byte(character))
+	}
+	return body
+}
+
+// A character for each byte.
+func toText(body []byte) string {
+	characters := make([]rune, len(body))
+	for at, one := range body {
+		characters[at] = rune(one)
+	}
+	return string(characters)
+}
+
 // Without them, nothing is signed.
 func credentials(command command) primitive.Credentials {
 	return primitive.Credentials{AccessKey: command.AccessKey, SecretKey: command.SecretKey}

@@ -134,7 +134,7 @@ func (s *sender) async(ctx context.Context, message *primitive.Message) (*primit
 }
 
 func message(command command, body string) *primitive.Message {
-	message := primitive.NewMessage(command.Topic, []byte(body))
+	message := primitive.NewMessage(command.Topic, toBytes(body))
 	if command.Tag != "" {
 		message.WithTag(command.Tag)
 	}

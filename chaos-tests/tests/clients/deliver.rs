@@ -183,9 +183,11 @@ pub async fn thousands_of_messages_come_once(stage: &Stage<'_>) -> anyhow::Resul
     let (driver, topic, group) = (stage.driver, stage.topic(8).await?, stage.name("group"));
     let (producer, consumer) = (stage.name("producer"), stage.name("consumer"));
     driver.consumer(&consumer, &group, &topic, json!({})).await?;
-    driver.producer(&producer, &topic, json!({})).await?;
+    driver.producer(&producer, &topic, json!({ "timeout_ms": 10_000 })).await?;
+    // Alone: the classic client for Go can fail sends that begin while it stores its first route.
+    driver.send(&producer, &topic, &["first"], json!({})).await?;
     let begin = Instant::now();
-    let sends = futures::stream::iter(0..COUNT).map(async |number| {
+    let sends = futures::stream::iter(1..COUNT).map(async |number| {
         let body = format!("{number:0>256}");
         driver.send(&producer, &topic, &[&body], json!({ "how": "async" })).await.map(drop)
     });

@@ -150,13 +150,10 @@ fn main() -> anyhow::Result<()> {
         deliver::what_is_not_acknowledged_comes_again_and_ends_as_dead_letter,
         order::a_message_group_that_is_out_holds_up_no_other,
         lite::a_lite_topic_that_is_out_holds_up_no_other,
-        deliver::thousands_of_messages_come_once,
         deliver::the_invisible_time_can_be_changed,
         deliver::groups_get_everything_and_members_share_it,
         deliver::higher_priorities_come_first,
-        produce::a_message_comes_as_it_was_sent,
         refuse::topics_take_messages_of_their_types,
-        refuse::what_cannot_work_is_refused,
         order::message_groups_keep_their_order,
         order::the_last_attempt_lets_a_message_group_go_on,
         lite::lite_subscriptions_come_and_go,
@@ -175,6 +172,9 @@ fn main() -> anyhow::Result<()> {
         produce::transactions_end_as_their_producer_says,
         deliver::tags_and_conditions_select,
         deliver::failed_messages_come_again_and_end_as_dead_letters,
+        deliver::thousands_of_messages_come_once,
+        produce::a_message_comes_as_it_was_sent,
+        refuse::what_cannot_work_is_refused,
     ];
     let of_classic = scenarios![classic =>
         produce::a_request_is_answered,
@@ -337,6 +337,11 @@ impl Stage<'_> {
         Ok(group.name)
     }
 
+    /// The kind of a consumer that only reads: classic clients have no simple one.
+    fn simple_or_push(&self) -> &'static str {
+        if self.client.is_classic() { "push" } else { "simple" }
+    }
+
     /// Another process of the same client.
     fn another_driver(&self, name: &str) -> anyhow::Result<Driver> {
         start_driver(self.client, self.cluster, &self.directory.join(self.name(name)))
@@ -373,7 +378,7 @@ impl Stage<'_> {
             Ok(())
         })
         .await?;
-        let kind = json!({ "kind": if self.client.is_classic() { "push" } else { "simple" } });
+        let kind = json!({ "kind": self.simple_or_push() });
         self.driver.consumer(&reader, &format!("{reader}-group"), &letters, kind).await?;
         let events = self.driver.until_events(&reader, 1).await?;
         ensure!(bodies(&events) == [body], "{events:?}");

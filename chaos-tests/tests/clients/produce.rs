@@ -81,9 +81,14 @@ pub async fn a_message_comes_as_it_was_sent(stage: &Stage<'_>) -> anyhow::Result
     });
     driver.producer(&producer, &topic, json!({})).await?;
     let receipt = driver.send(&producer, &topic, &[&body], sent.clone()).await?;
-    driver.consumer(&consumer, &stage.name("group"), &topic, json!({ "kind": "simple" })).await?;
-    let events = driver.until_events(&consumer, 1).await?;
-    let got = &events[0];
+    let kind = json!({ "kind": stage.simple_or_push() });
+    driver.consumer(&consumer, &stage.name("group"), &topic, kind).await?;
+    let mut got = driver.until_events(&consumer, 1).await?.swap_remove(0);
+    if stage.client.is_classic() {
+        // They show the properties of the system, too, whose names are in capitals.
+        let properties = got["properties"].as_object_mut().context("no properties")?;
+        properties.retain(|name, _| name.contains(char::is_lowercase));
+    }
     ensure!((&got["body"], &got["topic"]) == (&json!(body), &json!(topic)), "{got}");
     ensure!(got["message_id"] == receipt["message_id"], "{got} of {receipt}");
     ensure!((&got["tag"], &got["properties"]) == (&sent["tag"], &sent["properties"]), "{got}");

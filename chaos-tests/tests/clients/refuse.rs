@@ -17,7 +17,8 @@ const TYPES: [(&str, MessageType); 4] = [
     ("transaction", MessageType::Transaction),
 ];
 
-/// Fails unless a server refused it with this code, or the client by itself with one of these words.
+/// Fails unless a server refused it with this code, or the client by itself with one of these words. Classic clients have
+/// other codes, which count as words.
 pub fn ensure_refused<T>(
     outcome: anyhow::Result<T>,
     code: Code,
@@ -35,19 +36,27 @@ pub async fn what_cannot_work_is_refused(stage: &Stage<'_>) -> anyhow::Result<()
     let (producer, consumer) = (stage.name("producer"), stage.name("consumer"));
     driver.producer(&producer, &topic, json!({})).await?;
     let body = "x".repeat(BODY_MAX + 1);
-    let sent = driver.send(&producer, &topic, &[&body], json!({})).await;
-    ensure_refused(sent, Code::MessageBodyTooLarge, &["exceeds the threshold"])?;
-    let malformed = json!({ "kind": "simple", "condition": "a > 5 AND" });
-    let asked = async {
-        driver.consumer(&consumer, &stage.name("group"), &topic, malformed).await?;
-        driver.take(&consumer, 1).await
+    let (large, how) = match stage.client {
+        // It has no limit of its own, and compresses every large body that is not in a batch.
+        Client::ClassicGo => (vec![body.as_str(), "a"], json!({ "how": "batch" })),
+        _ => (vec![body.as_str()], json!({})),
     };
-    ensure_refused(asked.await, Code::IllegalFilterExpression, &[])?;
+    let sent = driver.send(&producer, &topic, &large, how).await;
+    ensure_refused(sent, Code::MessageBodyTooLarge, &["exceeds the threshold", "CODE: 13"])?;
+    // The classic client for Go does not ask whether a filter can be used, and only logs that its pulls are refused.
+    if stage.client != Client::ClassicGo {
+        let malformed = json!({ "kind": stage.simple_or_push(), "condition": "a > 5 AND" });
+        let asked = async {
+            driver.consumer(&consumer, &stage.name("group"), &topic, malformed).await?;
+            driver.take(&consumer, 1).await
+        };
+        ensure_refused(asked.await, Code::IllegalFilterExpression, &["CODE: 23"])?;
+    }
     let sent = driver.send(&producer, &stage.name("unknown"), &["a"], json!({})).await;
     match stage.client {
         // It hides the server's answer.
         Client::Python => ensure!(sent.is_err(), "sent to a topic that is not there"),
-        _ => ensure_refused(sent, Code::TopicNotFound, &[])?,
+        _ => ensure_refused(sent, Code::TopicNotFound, &["No route info", "route info not found"])?,
     }
     // These tell the server of each topic that they were asked to send to.
     if !matches!(stage.client, Client::Java | Client::Go) {

@@ -49,6 +49,7 @@ final class Consumers {
         event.addProperty("queue", message.getBrokerName() + "-" + message.getQueueId());
         event.addProperty("offset", message.getQueueOffset());
         event.addProperty("born_ms", message.getBornTimestamp());
+        event.addProperty("born_host", message.getBornHostString());
         JsonObject properties = new JsonObject();
         message.getProperties().forEach(properties::addProperty);
         event.add("properties", properties);
@@ -103,7 +104,13 @@ final class Consumers {
                         consume(id, messages) ? ConsumeConcurrentlyStatus.CONSUME_SUCCESS
                                 : ConsumeConcurrentlyStatus.RECONSUME_LATER);
             }
-            consumer.start();
+            try {
+                consumer.start();
+            } catch (Exception error) {
+                // Version 4 would go on with a filter that was refused.
+                consumer.shutdown();
+                throw error;
+            }
         }
 
         /** Only counts messages, and reports once how long it took from the first to the last of {@code goal}. */

@@ -20,7 +20,7 @@ import org.apache.rocketmq.remoting.RPCHook;
  */
 public final class Main {
     private static final Map<String, Client> CLIENTS = new ConcurrentHashMap<>();
-    private static final PrintStream OUT = System.out;
+    private static final PrintStream OUT = new PrintStream(System.out, true, StandardCharsets.UTF_8);
 
     private Main() {
     }

@@ -157,7 +157,7 @@ final class Producer implements Client {
     }
 
     private static Message message(JsonObject command, String body) {
-        Message message = new Message(command.get("topic").getAsString(), body.getBytes(StandardCharsets.UTF_8));
+        Message message = new Message(command.get("topic").getAsString(), body.getBytes(StandardCharsets.ISO_8859_1));
         if (command.has("tag")) {
             message.setTags(command.get("tag").getAsString());
         }
@@ -179,7 +179,7 @@ final class Producer implements Client {
     }
 
     static String body(Message message) {
-        return new String(message.getBody(), StandardCharsets.UTF_8);
+        return new String(message.getBody(), StandardCharsets.ISO_8859_1);
     }
 
     @Override
