@@ -31,6 +31,12 @@ func newConsumer(command command) (client, error) {
 		consumer.WithCredentials(credentials(command)),
 		consumer.WithConsumeFromWhere(from),
 	}
+	if command.FromMs > 0 {
+		// The client reads it as UTC, unlike that for Java.
+		timestamp := time.UnixMilli(command.FromMs).UTC().Format("20060102150405")
+		options = append(options,
+			consumer.WithConsumeFromWhere(consumer.ConsumeFromTimestamp), consumer.WithConsumeTimestamp(timestamp))
+	}
 	if command.RetriesMax > 0 {
 		options = append(options, consumer.WithMaxReconsumeTimes(command.RetriesMax))
 	}

@@ -37,6 +37,7 @@ type command struct {
 	Tags       string            `json:"tags"`
 	Condition  string            `json:"condition"`
 	From       string            `json:"from"`
+	FromMs     int64             `json:"from_ms"`
 	Failures   map[string]int    `json:"failures"`
 	RetriesMax int32             `json:"retries_max"`
 	Replies    bool              `json:"replies"`

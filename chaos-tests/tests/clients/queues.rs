@@ -1,11 +1,15 @@
 //! Classic consumers that know about queues.
 
 use anyhow::ensure;
+use raftmq_chaos_tests::cluster::now_ms;
 use raftmq_chaos_tests::driver::{EVENT_LIMIT, bodies, in_turn};
 use raftmq_chaos_tests::until;
 use serde_json::{Value, json};
 
 use crate::Stage;
+
+/// The time in the log of the brokers is nearer than this to that of the test.
+const CLOCKS_WITHIN_MS: u64 = 500;
 
 pub async fn broadcasting_reaches_every_member(stage: &Stage<'_>) -> anyhow::Result<()> {
     let (driver, topic, group) = (stage.driver, stage.topic(3).await?, stage.name("group"));
@@ -101,8 +105,10 @@ pub async fn members_share_one_queue(stage: &Stage<'_>) -> anyhow::Result<()> {
 pub async fn a_new_group_begins_where_it_says(stage: &Stage<'_>) -> anyhow::Result<()> {
     let (driver, topic) = (stage.driver, stage.topic(3).await?);
     let (producer, first, last) = (stage.name("producer"), stage.name("first"), stage.name("last"));
+    let timed = stage.name("timed");
     // A topic that is younger than a group is read whole.
-    stage.cluster.create(&[], &[format!("{first}-group"), format!("{last}-group")]).await?;
+    let groups = [&first, &last, &timed].map(|consumer| format!("{consumer}-group"));
+    stage.cluster.create(&[], &groups).await?;
     driver.producer(&producer, &topic, json!({})).await?;
     driver.send(&producer, &topic, &["old"], json!({})).await?;
     for (consumer, from) in [(&first, "FIRST"), (&last, "LAST")] {
@@ -121,5 +127,19 @@ pub async fn a_new_group_begins_where_it_says(stage: &Stage<'_>) -> anyhow::Resu
     ensure!(bodies(&events).iter().all(|body| *body == "young"), "{events:?}");
     let events = driver.until_events(&first, 2).await?;
     ensure!(in_turn(&events)[..2] == ["old", "young"], "{events:?}");
+
+    // Clients name a time in whole seconds.
+    let from_ms = (now_ms() + CLOCKS_WITHIN_MS).next_multiple_of(1_000);
+    until("that second", EVENT_LIMIT, async || {
+        ensure!(now_ms() >= from_ms + CLOCKS_WITHIN_MS, "it has not come");
+        Ok(())
+    })
+    .await?;
+    // Before the consumer starts: one that began at the end would not get it.
+    driver.send(&producer, &topic, &["youngest"], json!({})).await?;
+    let start = json!({ "from_ms": from_ms });
+    driver.consumer(&timed, &format!("{timed}-group"), &topic, start).await?;
+    let events = driver.until_events(&timed, 1).await?;
+    ensure!(bodies(&events) == ["youngest"], "{events:?}");
     Ok(())
 }

@@ -19,6 +19,7 @@ import org.apache.rocketmq.client.consumer.listener.MessageListenerOrderly;
 import org.apache.rocketmq.client.consumer.rebalance.AllocateMessageQueueAveragely;
 import org.apache.rocketmq.client.producer.DefaultMQProducer;
 import org.apache.rocketmq.client.utils.MessageUtil;
+import org.apache.rocketmq.common.UtilAll;
 import org.apache.rocketmq.common.consumer.ConsumeFromWhere;
 import org.apache.rocketmq.common.message.MessageExt;
 import org.apache.rocketmq.common.message.MessageQueue;
@@ -70,6 +71,10 @@ final class Consumers {
             consumer.setInstanceName(id);
             consumer.setConsumeFromWhere(ConsumeFromWhere.valueOf(
                     "CONSUME_FROM_" + Main.text(command, "from", "FIRST") + "_OFFSET"));
+            if (command.has("from_ms")) {
+                consumer.setConsumeFromWhere(ConsumeFromWhere.CONSUME_FROM_TIMESTAMP);
+                consumer.setConsumeTimestamp(UtilAll.timeMillisToHumanString3(command.get("from_ms").getAsLong()));
+            }
             consumer.setMaxReconsumeTimes((int) Main.number(command, "retries_max", -1));
             String topic = command.get("topic").getAsString();
             if (command.has("condition")) {
