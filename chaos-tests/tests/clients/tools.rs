@@ -1,7 +1,7 @@
 //! What operators do with `mqadmin`.
 
 use anyhow::{Context, ensure};
-use raftmq_chaos_tests::driver::{EVENT_LIMIT, bodies};
+use raftmq_chaos_tests::driver::{Client, EVENT_LIMIT, bodies};
 use raftmq_chaos_tests::until;
 use serde_json::json;
 
@@ -53,6 +53,14 @@ pub async fn mqadmin_shows_and_changes(stage: &Stage<'_>) -> anyhow::Result<()> 
     ensure!(found.matches(message_id).count() == 1, "{message_id} is not in {found}");
     let found = stage.mqadmin(&["queryMsgByUniqueKey", "-t", &topic, "-i", message_id]).await?;
     ensure!(found.contains(&key), "{found}");
+    let offset_id = sent["offset_id"].as_str().context("no offset id")?;
+    let mut by_id = vec!["queryMsgById", "-i", offset_id];
+    // Version 5 needs the topic, and version 4 has no such option.
+    if stage.client == Client::ClassicJava {
+        by_id.extend(["-t", topic.as_str()]);
+    }
+    let found = stage.mqadmin(&by_id).await?;
+    ensure!(found.contains(message_id) && found.contains(&key), "{found}");
     driver.consumer(&consumer, &group, &topic, json!({})).await?;
     driver.until_events(&consumer, SENT).await?;
 
@@ -116,5 +124,11 @@ pub async fn mqadmin_shows_and_changes(stage: &Stage<'_>) -> anyhow::Result<()> 
         ensure!(!topics.lines().any(|line| line.trim() == topic), "{topics}");
         Ok(())
     })
-    .await
+    .await?;
+
+    let line = format!("group {group}");
+    ensure!(stage.cluster.inventory().await?.contains(&line), "the group went with the topic");
+    let deleted = stage.mqadmin(&["deleteSubGroup", "-c", "DefaultCluster", "-g", &group]).await?;
+    ensure!(!stage.cluster.inventory().await?.contains(&line), "the group is left: {deleted}");
+    Ok(())
 }

@@ -111,6 +111,7 @@ final class Producer implements Client {
         if (result != null) {
             answer.addProperty("status", result.getSendStatus().name());
             answer.addProperty("message_id", result.getMsgId());
+            answer.addProperty("offset_id", result.getOffsetMsgId());
             answer.addProperty("broker", result.getMessageQueue().getBrokerName());
             answer.addProperty("queue_id", result.getMessageQueue().getQueueId());
             answer.addProperty("offset", result.getQueueOffset());
