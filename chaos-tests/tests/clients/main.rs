@@ -53,8 +53,8 @@ const MEASURED: [&str; 4] = [
     "queues_of_a_dead_follower_rest_for_half_a_minute",
 ];
 
-/// What clients do not have.
-const LACKING: [(Client, &str, &[&str]); 13] = [
+/// What clients do not have, or are not tested for.
+const LACKING: [(Client, &str, &[&str]); 14] = [
     (Client::Rust, "no push consumer", &["failed_messages_come_again_and_end_as_dead_letters"]),
     (Client::Rust, "no push consumer", &["the_last_attempt_lets_a_message_group_go_on"]),
     (Client::Rust, "cannot change it", &["the_invisible_time_can_be_changed"]),
@@ -75,13 +75,15 @@ const LACKING: [(Client, &str, &[&str]); 13] = [
         Client::ClassicGo,
         "Java only",
         &[
-            "ordered_messages_that_always_fail_end_as_dead_letters",
             "mqadmin_shows_and_changes",
-            "consumers_read_the_queues_that_they_choose",
             "members_share_one_queue",
             "delayed_messages_can_be_recalled",
-            "a_send_leaves_a_trace",
         ],
+    ),
+    (
+        Client::ClassicGo,
+        "not tested",
+        &["consumers_read_the_queues_that_they_choose", "a_send_leaves_a_trace"],
     ),
 ];
 

@@ -262,7 +262,12 @@ pub async fn ordered_messages_that_always_fail_end_as_dead_letters(
     driver.consumer(&consumer, &group, &topic, failing).await?;
     stage.send_each(&topic, &["bad", "good"]).await?;
     stage.until_dead(&group, &topic, "bad").await?;
-    let events = driver.until_events(&consumer, 3).await?;
-    ensure!(bodies(&events) == ["bad", "bad", "good"], "{events:?}");
+    let mut expected = vec!["bad", "bad", "good"];
+    // The client for Go tries once more than it is told.
+    if stage.client == Client::ClassicGo {
+        expected.insert(0, "bad");
+    }
+    let events = driver.until_events(&consumer, expected.len()).await?;
+    ensure!(bodies(&events) == expected, "{events:?}");
     Ok(())
 }
