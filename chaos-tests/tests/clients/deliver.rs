@@ -186,10 +186,12 @@ pub async fn thousands_of_messages_come_once(stage: &Stage<'_>) -> anyhow::Resul
     driver.producer(&producer, &topic, json!({ "timeout_ms": 10_000 })).await?;
     // Alone: the classic client for Go can fail sends that begin while it stores its first route.
     driver.send(&producer, &topic, &["first"], json!({})).await?;
+    // Classic clients repeat only a synchronous send that a busy broker refused. Their drivers have a thread for each.
+    let how = if stage.client.is_classic() { "sync" } else { "async" };
     let begin = Instant::now();
     let sends = futures::stream::iter(1..COUNT).map(async |number| {
         let body = format!("{number:0>256}");
-        driver.send(&producer, &topic, &[&body], json!({ "how": "async" })).await.map(drop)
+        driver.send(&producer, &topic, &[&body], json!({ "how": how })).await.map(drop)
     });
     sends.buffer_unordered(UNDER_WAY).try_collect::<()>().await?;
     let sent = begin.elapsed();
