@@ -265,7 +265,9 @@ fn answer(
         .response(codes::SUCCESS)
         .with("msgId", ids)
         .with("queueId", queue_id)
-        .with("queueOffset", offset);
+        .with("queueOffset", offset)
+        // Without it, Go producers write no message traces.
+        .with("TRACE_ON", true);
     let message = send.messages.first();
     if let Some(half) = message.filter(|it| it.message_type() == MessageType::Transaction) {
         let new_id = first.map(|first| &first.new_id).filter(|id| !id.is_empty());

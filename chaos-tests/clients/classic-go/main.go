@@ -32,6 +32,7 @@ type command struct {
 	Decisions  []string          `json:"decisions"`
 	TimeoutMs  int64             `json:"timeout_ms"`
 	Vip        bool              `json:"vip"`
+	Trace      bool              `json:"trace"`
 	Transact   bool              `json:"transactions"`
 	Kind       string            `json:"kind"`
 	Tags       string            `json:"tags"`

@@ -53,6 +53,9 @@ func newProducer(command command) (client, error) {
 		producer.WithRetry(8),
 		producer.WithQueueSelector(selector{producer.NewHashQueueSelector(), producer.NewRoundRobinQueueSelector()}),
 	}
+	if command.Trace {
+		options = append(options, producer.WithTrace(&primitive.TraceConfig{Resolver: resolver(command)}))
+	}
 	sender := &sender{id: command.ID, decisions: map[string][]string{}}
 	if command.Transact {
 		halves, err := rocketmq.NewTransactionProducer(sender, options...)

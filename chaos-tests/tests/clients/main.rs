@@ -80,11 +80,7 @@ const LACKING: [(Client, &str, &[&str]); 14] = [
             "delayed_messages_can_be_recalled",
         ],
     ),
-    (
-        Client::ClassicGo,
-        "not tested",
-        &["consumers_read_the_queues_that_they_choose", "a_send_leaves_a_trace"],
-    ),
+    (Client::ClassicGo, "not tested", &["consumers_read_the_queues_that_they_choose"]),
 ];
 
 const SIMPLE_LITE: &str = "a_lite_topic_that_is_out_holds_up_no_other";
