@@ -65,8 +65,11 @@ const IDLE_MAX: Duration = Duration::from_secs(120);
 const FIRST_WITHIN: Duration = Duration::from_secs(10);
 /// A client that takes nothing for so long reads no more. What it was to be sent keeps memory from others.
 const STALLED_MAX: Duration = Duration::from_secs(30);
-/// How long a node that stops waits before it resets a connection.
+/// How long a node that stops waits before it resets a connection, which discards what is still on its way.
 const LAST_ANSWERS_ARRIVE_WITHIN: Duration = Duration::from_millis(100);
+/// How long it then waits for a moment in which no send is under way, and how often it looks.
+const LAST_SENDS_WITHIN: Duration = Duration::from_secs(1);
+const LAST_SENDS_INTERVAL: Duration = Duration::from_millis(1);
 /// Time limit for most answers. It outlasts an election after 1.5 s of silence, and leaves clients time to try again: after
 /// 3 s they give up, close the connection, and lose everything else that is under way on it.
 const ANSWER_WITHIN: Duration = Duration::from_millis(2_450);
@@ -204,7 +207,7 @@ impl Session {
         let mut begins_within = FIRST_WITHIN;
         // Unless this node stops: then the client is told that there is nothing.
         let ends_waits = self.gone.clone().drop_guard();
-        let mut stopped = pin!(stop.cancelled());
+        let mut stopped = pin!(until_drained(&stop, &requests, &sends));
         let mut closed = pin!(answers.closed());
         loop {
             let held = self.service.node.memory.request(Some(self.address));
@@ -237,6 +240,10 @@ impl Session {
             }
             if frame.is_response() {
                 self.answered(&frame);
+                continue;
+            }
+            if stop.is_cancelled() && !is_send(frame.code) {
+                // The client asks again when the connection is reset.
                 continue;
             }
             let places = if is_send(frame.code) { &sends } else { &requests };
@@ -292,11 +299,8 @@ impl Session {
         if !self.service.node.stop.is_cancelled() {
             return writer.shutdown().await;
         }
-        tokio::time::timeout(STALLED_MAX, writer.flush()).await??;
-        // The client may have sent requests that were not read, so the connection is to be reset. That discards what is
-        // still on its way.
-        tokio::time::sleep(LAST_ANSWERS_ARRIVE_WITHIN).await;
-        Ok(())
+        // The client may have sent requests that were not answered, so the connection is to be reset.
+        tokio::time::timeout(STALLED_MAX, writer.flush()).await?
     }
 
     /// `None`: the client wants no answer.
@@ -542,6 +546,19 @@ impl Session {
     }
 }
 
+/// Resolves when this node stops and a connection is to end: in a moment without a send, if there is one soon. Sends are served
+/// until then, since a Java client sometimes misses the reset, and then fails every send that had no answer.
+async fn until_drained(stop: &CancellationToken, requests: &Semaphore, sends: &Semaphore) {
+    stop.cancelled().await;
+    // No further ones begin. An error means that the semaphore was closed, which nobody does.
+    let _all = requests.acquire_many(REQUESTS_MAX as u32).await;
+    tokio::time::sleep(LAST_ANSWERS_ARRIVE_WITHIN).await;
+    let give_up = Instant::now() + LAST_SENDS_WITHIN;
+    while sends.available_permits() < SENDS_MAX && Instant::now() < give_up {
+        tokio::time::sleep(LAST_SENDS_INTERVAL).await;
+    }
+}
+
 fn answer_within(code: i32) -> Duration {
     if code == codes::LOCK_BATCH_MQ { LOCKED_WITHIN } else { ANSWER_WITHIN }
 }
@@ -605,6 +622,26 @@ mod tests {
     fn session(node: &Node) -> Session {
         let address = SocketAddr::from(([127, 0, 0, 1], 1));
         Session::new(Service::new(node.clone()), Some(0), [address; 2], mpsc::channel(1).0)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_stops_ends_a_connection_between_two_sends() {
+        let (requests, sends) = (Semaphore::new(REQUESTS_MAX), Semaphore::new(SENDS_MAX));
+        let stop = CancellationToken::new();
+        stop.cancel();
+        for (send_ms, ends_ms) in [(0, 100), (300, 300), (5_000, 1_100)] {
+            let (begin, send) = (Instant::now(), sends.acquire().await);
+            let sending = async {
+                tokio::time::sleep(Duration::from_millis(send_ms)).await;
+                drop(send);
+            };
+            let draining = async {
+                until_drained(&stop, &requests, &sends).await;
+                begin.elapsed().as_millis()
+            };
+            let ((), took_ms) = tokio::join!(sending, draining);
+            assert!((ends_ms..ends_ms + 5).contains(&took_ms), "{took_ms}");
+        }
     }
 
     #[test]
