@@ -394,6 +394,18 @@ async fn a_body_that_is_not_compressed_as_it_says_is_refused() {
     assert_eq!(sent.code, codes::MESSAGE_ILLEGAL, "{}", sent.remark);
 }
 
+/// `raftmq migrate` copies dead letters into it.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_topic_for_the_dead_letters_of_a_group_can_be_created() {
+    let (_cluster, mut client) = start().await;
+    for (topic, code) in [("%DLQ%g", codes::SUCCESS), ("%DLQ%nobody", codes::TOPIC_NOT_EXIST)] {
+        for request in [codes::UPDATE_AND_CREATE_TOPIC, codes::GET_ROUTEINFO_BY_TOPIC] {
+            let answer = client.ask(request, &[("topic", topic.into())], "").await;
+            assert_eq!(answer.code, code, "{topic}: {}", answer.remark);
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_waiting_pull_heeds_a_new_filter() {
     let (cluster, mut client) = start().await;

@@ -25,6 +25,7 @@ use super::table;
 use crate::admin::reading;
 use crate::call::Caller;
 use crate::call::Refusal;
+use crate::call::Subject;
 use crate::remoting::codes::malformed;
 use crate::state::Queue;
 
@@ -44,6 +45,11 @@ pub(super) async fn create(
     let permission = request.number("perm").unwrap_or(READ_AND_WRITE);
     if permission & !INHERITED != READ_AND_WRITE {
         return Err(malformed("topics can be read and written: the permission is 6"));
+    }
+    if name.starts_with(names::DEAD_LETTER_PREFIX) {
+        // `raftmq migrate` needs it before a message has failed. It has the settings that it would get then.
+        session.service.ensure(caller, Subject::topic(&name)).await?;
+        return Ok(String::new());
     }
     let each = u32::try_from(request.number("writeQueueNums").unwrap_or(QUEUES_DEFAULT));
     let each = each.map_err(|_| malformed("the number of queues is negative"))?;
