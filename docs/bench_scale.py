@@ -179,8 +179,9 @@ def tables(lines):
     yield "|---|---|---|---|---|---|---|"
     for row in lines:
         if "beside" in row:
+            done = f" ({row['meanwhile_per_s']:,.0f} a second)" if row["meanwhile_per_s"] else ""
             yield (
-                f"| {readable(row['beside'])} | {row['messages_per_s']:,.0f} | {100 * row['rate_ratio']:.0f} % "
+                f"| {readable(row['beside'])}{done} | {row['messages_per_s']:,.0f} | {100 * row['rate_ratio']:.0f} % "
                 f"| {row['p99_us'] / 1000:.1f} | {row['p99_ratio']:.1f} | {row['slow_applies']} "
                 f"| {row['idle_processors']:.2f} |"
             )

@@ -2,9 +2,16 @@
 //!
 //! Two brokers are measured in turns, one with the load and one without it, so that noise affects both alike.
 //!
+//! The clients of the background load run at the lowest priority. Real ones have machines of their own: what counts is what
+//! the broker does for them. A row says how much they got done.
+//!
 //! Not here: starting the brokers (`docs/bench_scale.py`).
 
+use std::future::poll_fn;
 use std::iter;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::time::Instant;
 
@@ -36,6 +43,7 @@ use serde::Serialize;
 use tokio::io::AsyncReadExt;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
+use tokio::runtime;
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
 use tonic::Request;
@@ -157,6 +165,8 @@ struct Sends {
     messages_per_s: f64,
     /// Of 500 sends a second.
     p99_us: f64,
+    /// While the rate was measured: clients that restarted each second, or messages with which a group caught up.
+    meanwhile_per_s: f64,
     errors: u64,
 }
 
@@ -191,6 +201,10 @@ struct Scale {
     alone: EndpointArgs,
     admin: Admin,
     output: OutputArgs,
+    /// Runs the clients of the background load.
+    background: runtime::Handle,
+    /// See [`Sends::meanwhile_per_s`].
+    done: Arc<AtomicU64>,
 }
 
 pub async fn run(
@@ -201,12 +215,16 @@ pub async fn run(
     raise_limit(1);
     let alone = EndpointArgs { endpoint: args.alone.clone() };
     let admin = args.admin.admin();
-    let scale = Scale { args, endpoint: endpoint.clone(), alone, admin, output };
-    for beside in &scale.args.beside {
-        let measured = tokio::time::timeout(LIMIT, Box::pin(scale.measure(*beside))).await;
-        measured.map_err(|_| Failure::failed(format!("{beside:?} took over {LIMIT:?}")))??;
-    }
-    Ok(())
+    // On Linux a thread has a priority of its own. If this fails, the ratios are only worse.
+    let give_way = || _ = rustix::process::setpriority_process(None, 19);
+    let threads =
+        runtime::Builder::new_multi_thread().enable_all().on_thread_start(give_way).build();
+    let threads = threads.map_err(Failure::failed)?;
+    let (endpoint, background) = (endpoint.clone(), threads.handle().clone());
+    let scale = Scale { args, endpoint, alone, admin, output, background, done: Arc::default() };
+    let measured = scale.measure_all().await;
+    threads.shutdown_background();
+    measured
 }
 
 impl Beside {
@@ -232,6 +250,7 @@ impl Sends {
         Self {
             messages_per_s: median(all.iter().map(|sends| sends.messages_per_s)),
             p99_us: median(all.iter().map(|sends| sends.p99_us)),
+            meanwhile_per_s: median(all.iter().map(|sends| sends.meanwhile_per_s)),
             errors: all.iter().map(|sends| sends.errors).sum(),
         }
     }
@@ -243,15 +262,50 @@ fn median(values: impl Iterator<Item = f64>) -> f64 {
     values[values.len() / 2]
 }
 
+impl Row {
+    fn text(&self) -> String {
+        let Self { beside, sends, slow_applies, .. } = self;
+        let idle = self.idle_processors.map(|it| format!(", {it:.2} processors when idle"));
+        let done = Some(sends.meanwhile_per_s).filter(|it| *it > 0.0);
+        format!(
+            "{:.0} sends/s, {:.0} % of alone; p99 {:.1} ms, {:.1} times alone; {} errors, \
+             {slow_applies} slow applies{}  beside {beside}{}",
+            sends.messages_per_s,
+            100.0 * self.rate_ratio,
+            sends.p99_us / 1e3,
+            self.p99_ratio,
+            sends.errors + self.alone.errors,
+            idle.unwrap_or_default(),
+            done.map(|it| format!(" ({it:.0} a second)")).unwrap_or_default(),
+        )
+    }
+}
+
 impl Scale {
+    async fn measure_all(&self) -> Result<(), Failure> {
+        for beside in &self.args.beside {
+            let measured = tokio::time::timeout(LIMIT, Box::pin(self.measure(*beside))).await;
+            measured.map_err(|_| Failure::failed(format!("{beside:?} took over {LIMIT:?}")))??;
+        }
+        Ok(())
+    }
+
+    /// The tasks and connections that `work` makes belong to the background load.
+    fn in_background<T>(&self, work: impl Future<Output = T>) -> impl Future<Output = T> {
+        let mut work = Box::pin(work);
+        poll_fn(move |context| {
+            let _entered = self.background.enter();
+            work.as_mut().poll(context)
+        })
+    }
+
     async fn measure(&self, beside: Beside) -> Result<(), Failure> {
         let count = match beside.count() {
             0 => 0,
             usual => self.args.count.unwrap_or(usual).max(1),
         };
-        let kept = Box::pin(self.set_up(beside, count)).await?;
-        let slow_before = self.slow_applies().await;
-        let (mut alone, mut sends) = (Vec::new(), Vec::new());
+        let kept = self.in_background(self.set_up(beside, count)).await?;
+        let (mut alone, mut sends, mut slow_applies) = (Vec::new(), Vec::new(), 0);
         let (mut idle, mut worked) = (Duration::ZERO, Some(Duration::ZERO));
         for _ in 0..self.args.rounds {
             let (begin, before) = (Instant::now(), self.processor_time());
@@ -259,8 +313,10 @@ impl Scale {
             idle += begin.elapsed();
             let now = self.processor_time();
             worked = worked.and_then(|worked| Some(worked + now?.saturating_sub(before?)));
-            let running = Box::pin(self.start(beside, count)).await?;
+            let running = self.in_background(self.start(beside, count)).await?;
+            let slow_before = self.slow_applies().await;
             sends.push(self.send(&self.endpoint).await?);
+            slow_applies += self.slow_applies().await.saturating_sub(slow_before);
             if !running.is_empty() {
                 stop(running).await;
             }
@@ -279,24 +335,9 @@ impl Scale {
             rate_ratio: ratio(|sends| sends.messages_per_s),
             p99_ratio: ratio(|sends| sends.p99_us),
             idle_processors: worked.map(|worked| worked.as_secs_f64() / idle.as_secs_f64()),
-            slow_applies: self.slow_applies().await.saturating_sub(slow_before),
+            slow_applies,
         };
-        self.output.print(
-            &row,
-            |Row { beside, sends, alone, idle_processors, slow_applies, .. }| {
-                let when_idle = |it: f64| format!(", {it:.2} processors when idle");
-                let idle = idle_processors.map(when_idle).unwrap_or_default();
-                format!(
-                    "{:.0} sends/s, {:.0} % of alone; p99 {:.1} ms, {:.1} times alone; {} errors, \
-                 {slow_applies} slow applies{idle}  beside {beside}",
-                    sends.messages_per_s,
-                    100.0 * row.rate_ratio,
-                    sends.p99_us / 1e3,
-                    row.p99_ratio,
-                    sends.errors + alone.errors,
-                )
-            },
-        )
+        self.output.print(&row, Row::text)
     }
 
     async fn send(&self, endpoint: &EndpointArgs) -> Result<Sends, Failure> {
@@ -310,7 +351,10 @@ impl Scale {
             seconds: self.args.seconds,
             warmup_seconds: WARMUP_SECONDS,
         };
+        let (begin, done) = (Instant::now(), self.done.load(Ordering::Relaxed));
         let fast = send::load(&load(0.0), endpoint, None).await?;
+        let done = self.done.load(Ordering::Relaxed) - done;
+        let meanwhile_per_s = done as f64 / begin.elapsed().as_secs_f64();
         let steady = send::load(&load(500.0), endpoint, None).await?;
         let p99_us = match steady.latencies.is_empty() {
             // All callers waited for answers to earlier sends until the end.
@@ -320,6 +364,7 @@ impl Scale {
         Ok(Sends {
             messages_per_s: fast.messages as f64 / fast.elapsed.as_secs_f64().max(1e-6),
             p99_us,
+            meanwhile_per_s,
             errors: fast.errors.values().chain(steady.errors.values()).sum(),
         })
     }
@@ -399,7 +444,7 @@ impl Scale {
                 .await?;
                 let restarts = clients.into_iter().enumerate().map(|(number, old)| {
                     let after = turn.mul_f64(number as f64 / count as f64);
-                    spawn(restart(old, client.clone(), after))
+                    spawn(restart(old, client.clone(), after, self.done.clone()))
                 });
                 restarts.collect()
             }
@@ -411,7 +456,10 @@ impl Scale {
             }
             Beside::CatchUp => {
                 let consumers = self.consumers("scale-backlog").await?;
-                consumers.into_iter().map(|consumer| spawn(catch_up(consumer))).collect()
+                consumers
+                    .into_iter()
+                    .map(|consumer| spawn(catch_up(consumer, self.done.clone())))
+                    .collect()
             }
             Beside::SlowReader => {
                 let address = format!("http://{}", self.endpoint.endpoints().swap_remove(0));
@@ -609,19 +657,21 @@ fn wait(consumer: Consumer) -> AbortHandle {
 }
 
 /// Receives and acknowledges as fast as it can.
-async fn catch_up(consumer: Consumer) {
+async fn catch_up(consumer: Consumer, done: Arc<AtomicU64>) {
     while let Ok(received) = consumer.receive(ReceiveOptions::default()).await {
         if consumer.ack(&received.deliveries).await.is_err() {
             return;
         }
+        done.fetch_add(received.deliveries.len() as u64, Ordering::Relaxed);
     }
 }
 
 /// Leaves after a while, connects again, and stays.
-async fn restart(old: Consumer, client: ConsumerOptions, after: Duration) {
+async fn restart(old: Consumer, client: ConsumerOptions, after: Duration, done: Arc<AtomicU64>) {
     sleep(after).await;
     old.close().await;
-    let _connected = Consumer::start(client).await;
+    let connected = Consumer::start(client).await;
+    done.fetch_add(connected.is_ok().into(), Ordering::Relaxed);
     std::future::pending().await
 }
 
