@@ -31,6 +31,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     config.enable_type_names();
     // Its own Debug hides the key.
     config.skip_debug([".raftmq.v1.Secret"]);
+    // Each part of an answer is moved many times on its way, and a message has 600 bytes of fields.
+    config.boxed(".apache.rocketmq.v2.ReceiveMessageResponse.content.message");
     tonic_prost_build::configure()
         .bytes(".")
         .codec_path("crate::codec::Codec")

@@ -260,7 +260,7 @@ impl Load {
             .await;
         let contents = parts.into_iter().flatten().filter_map(|part| part.ok()?.content);
         let messages = contents.filter_map(|content| match content {
-            Content::Message(message) => Some(message),
+            Content::Message(message) => Some(*message),
             Content::Status(_) | Content::DeliveryTimestamp(_) => None,
         });
         let messages = Vec::from_iter(messages);

@@ -4,6 +4,8 @@
 //! told from an old one. A receipt has five numbers, and the id of the broker group that made it; a recall handle four
 //! numbers after an `r`.
 
+use std::fmt::Write;
+
 use raftmq_proto::raftmq::Receipt;
 use raftmq_proto::raftmq::Timer;
 
@@ -11,8 +13,13 @@ use raftmq_proto::raftmq::Timer;
 /// read it.
 pub fn encode(receipt: &Receipt, broker_group_id: u64) -> String {
     let Receipt { group_id, topic_id, queue_id, offset, nonce } = receipt;
-    let text = format!("{group_id:x}-{topic_id:x}-{queue_id:x}-{offset:x}-{nonce:x}");
-    seal(if broker_group_id == 0 { text } else { format!("{text}-{broker_group_id:x}") })
+    let mut text = String::with_capacity(64);
+    // Writing to a string does not fail.
+    let _ = write!(text, "{group_id:x}-{topic_id:x}-{queue_id:x}-{offset:x}-{nonce:x}");
+    if broker_group_id != 0 {
+        let _ = write!(text, "-{broker_group_id:x}");
+    }
+    seal(text)
 }
 
 /// The receipt in `handle`, or `None` when it was not made by [`encode`].
@@ -52,12 +59,17 @@ pub fn decode_recall(handle: &str) -> Option<(u32, Timer)> {
 }
 
 fn numbers(text: &str) -> Option<Vec<u64>> {
-    text.split('-').map(|part| u64::from_str_radix(part, 16).ok()).collect()
+    let mut numbers = Vec::with_capacity(6);
+    for part in text.split('-') {
+        numbers.push(u64::from_str_radix(part, 16).ok()?);
+    }
+    Some(numbers)
 }
 
-pub(crate) fn seal(text: String) -> String {
+pub(crate) fn seal(mut text: String) -> String {
     let check = checksum(&text);
-    format!("{text}-{check:x}")
+    let _ = write!(text, "-{check:x}");
+    text
 }
 
 fn unseal(handle: &str) -> Option<&str> {

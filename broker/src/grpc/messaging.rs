@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::Stream;
-use futures::StreamExt;
 use raftmq_listener::Caller as Connection;
 use raftmq_proto::header;
 use raftmq_proto::limits::LABEL_BYTES_MAX;
@@ -471,15 +470,14 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             record("receive_message", started, received.as_ref().err());
             let parts = receive::received(&request, received);
             // Polled to the end means that everything went to the client's connection.
-            let sent = futures::stream::once(async move {
-                consume::confirm(&service.node, &handles);
+            let sent = std::iter::from_fn(move || {
+                consume::confirm(&service.node, &std::mem::take(&mut handles));
                 None
             });
-            futures::stream::iter(parts.map(Some)).chain(sent)
+            futures::stream::iter(parts.map(Ok).chain(sent))
         };
         // The answer begins at once, since clients await its headers.
-        let parts = parts.flatten_stream().filter_map(async |part| part.map(Ok));
-        Ok(held.with(Box::pin(parts)))
+        Ok(held.with(Box::pin(parts.flatten_stream())))
     }
 
     async fn ack_message(

@@ -155,8 +155,8 @@ pub(super) fn received(
         Ok((messages, invisible)) => (codes::ok(), messages, invisible),
     };
     let messages = messages.into_iter();
-    let messages =
-        messages.map(move |one| Content::Message(message::delivered(one, &topic, invisible)));
+    let messages = messages
+        .map(move |one| Content::Message(message::delivered(one, &topic, invisible).into()));
     let time = Content::DeliveryTimestamp(std::time::SystemTime::now().into());
     let parts = iter::once(Content::Status(status)).chain(messages).chain(iter::once(time));
     parts.map(|content| v2::ReceiveMessageResponse { content: Some(content) })

@@ -267,7 +267,7 @@ pub async fn receive(
     let mut messages = Vec::new();
     while let Some(part) = parts.message().await.unwrap() {
         if let Some(Content::Message(message)) = part.content {
-            messages.push(message);
+            messages.push(*message);
         }
     }
     messages

@@ -116,7 +116,7 @@ async fn receive_as(
     while let Some(part) = parts.message().await.unwrap() {
         match part.content {
             Some(Content::Status(status)) => told = status.code(),
-            Some(Content::Message(message)) => messages.push(message),
+            Some(Content::Message(message)) => messages.push(*message),
             _ => (),
         }
     }

@@ -206,7 +206,7 @@ impl Client {
             while let Some(part) = parts.message().await? {
                 match part.content {
                     Some(Content::Status(received)) => status = Some(received),
-                    Some(Content::Message(message)) => messages.push(message),
+                    Some(Content::Message(message)) => messages.push(*message),
                     Some(Content::DeliveryTimestamp(_)) | None => (),
                 }
             }

@@ -349,7 +349,7 @@ async fn collect(
     while let Some(frame) = frames.message().await? {
         match frame.content {
             Some(Content::Status(received)) => status = Some(received),
-            Some(Content::Message(message)) => messages.push(message),
+            Some(Content::Message(message)) => messages.push(*message),
             Some(Content::DeliveryTimestamp(_)) | None => {}
         }
     }

@@ -257,7 +257,8 @@ impl MessagingService for Service {
         };
         let status = status(code).map(Content::Status);
         let time = Some(Content::DeliveryTimestamp(prost_types::Timestamp::default()));
-        let frames = [status, message.map(Content::Message), time].into_iter().flatten();
+        let frames =
+            [status, message.map(Box::new).map(Content::Message), time].into_iter().flatten();
         let frames: Vec<_> =
             frames.map(|content| Ok(ReceiveMessageResponse { content: Some(content) })).collect();
         Ok(Response::new(Box::pin(futures::stream::iter(frames))))
