@@ -268,6 +268,7 @@ pub(crate) async fn assemble(
         clients: Arc::new(Clients::new(memory.clone())),
         lanes,
         pulls,
+        commits: Arc::default(),
         rates: Arc::new(Rates::default()),
         traffic: Arc::default(),
         counters: Arc::default(),

@@ -47,7 +47,7 @@ pub(super) async fn reset(
             offset: queue.to_offset,
         };
         let targets = queues.iter().map(target).collect();
-        let reset = wire::SetOffsets { group_id, topic_id, queues: targets, is_commit: false };
+        let reset = wire::SetOffsets { group_id, topic_id, queues: targets };
         change(node, &Command::SetOffsets(reset)).await?;
         tell_members(node, &request, &queues).await;
     }

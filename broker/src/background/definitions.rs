@@ -376,12 +376,7 @@ async fn begin(node: &Node, definition: &wire::Definition) -> Result<(), Propose
         let consumers = definition.consumers.iter().filter_map(|name| state.group(name));
         let ids = consumers.map(|group| group.id);
         let new = ids.filter(|id| state.consumptions.get(&(*id, topic_id)).is_none());
-        let begin = |group_id| wire::SetOffsets {
-            group_id,
-            topic_id,
-            queues: queues.clone(),
-            is_commit: false,
-        };
+        let begin = |group_id| wire::SetOffsets { group_id, topic_id, queues: queues.clone() };
         Vec::from_iter(new.map(begin).map(Command::SetOffsets))
     };
     for command in &commands {

@@ -1,27 +1,30 @@
 //! What the leader does by itself about deliveries whose time ran out: keep them for an owner that
-//! lives, move exhausted ones to the dead letters, wake somebody for the rest.
+//! lives, move exhausted ones to the dead letters, wake somebody for the rest. It also commits the offsets that
+//! came with pulls.
 
 use std::collections::HashMap;
 use std::collections::HashSet;
 use std::ops::Range;
 use std::time::Duration;
 
+use futures::future::join_all;
 use raftmq_env::time::Instant;
 use raftmq_proto::raftmq as wire;
 use tokio_util::sync::CancellationToken;
 
 use crate::consume::ack;
+use crate::consume::commit_pulled;
 use crate::consume::lite_topics;
 use crate::log::clock;
 use crate::node::Node;
 use crate::state::CommandReply;
 use crate::state::Consumption;
 use crate::state::Delivery;
+use crate::state::Out;
 use crate::state::RENEW_BEFORE_MS;
 use crate::state::RENEWAL_MS;
 use crate::state::Topic;
 use crate::state::command::Command;
-use crate::state::is_renewed;
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 /// When the time between two looks is longer than this, the process stood still.
@@ -29,6 +32,8 @@ const STOOD_STILL_FROM: Duration = Duration::from_secs(5);
 /// Deliveries of each kind dealt with in one look, so that a flood does not hold up others. Twice as many are renewed:
 /// those whose time is nearly over, and those whose time was over before they were renewed.
 const DUE_MAX: usize = 1024;
+/// Deliveries in one command that renews them.
+const RENEWED_MAX: usize = 256;
 /// How long after its time a message that an owner held is left to the owner.
 const OWNER_GRACE_MS: u64 = 2_000;
 /// What a consumer that lives may lose is due for less time than this.
@@ -78,6 +83,7 @@ async fn run_deliveries(node: &Node) {
                 node.clients.stood_still(pause);
             }
         }
+        commit_pulled(node).await;
     }
 }
 
@@ -87,19 +93,29 @@ async fn renew_before_hand_overs(node: &Node) {
     while let Some(_waits) = hand_overs.recv().await {
         let take = |node: &Node| node.lanes.take_arrived(&node.state, Duration::ZERO, usize::MAX);
         let arrived = node.reading(take).await.unwrap_or_default();
-        for receipts in arrived.chunks(2 * DUE_MAX) {
-            let now_ms = clock::not_before(node.state.read().time_ms);
-            let command = Command::Renew(wire::Renew {
-                receipts: receipts.to_vec(),
-                // Also what was delivered in this millisecond counts as renewed.
-                visible_at_ms: now_ms + RENEWAL_MS + 1,
-                ..Default::default()
-            });
-            if node.proposer.propose(&command).await.is_err() {
-                break;
-            }
-        }
+        // Also what was delivered in this millisecond counts as renewed.
+        let visible_at_ms = clock::not_before(node.state.read().time_ms) + RENEWAL_MS + 1;
+        renew(node, &arrived, visible_at_ms, &[]).await;
+        commit_pulled(node).await;
     }
+}
+
+/// Renews and abandons deliveries, with commands that take turns with those of clients. Returns whether all were applied.
+async fn renew(
+    node: &Node,
+    receipts: &[wire::Receipt],
+    visible_at_ms: u64,
+    abandoned: &[wire::Receipt],
+) -> bool {
+    let empty = wire::Renew { visible_at_ms, ..Default::default() };
+    let renewals =
+        receipts.chunks(RENEWED_MAX).map(|it| wire::Renew { receipts: it.into(), ..empty.clone() });
+    let ends = abandoned
+        .chunks(RENEWED_MAX)
+        .map(|it| wire::Renew { abandoned: it.into(), ..empty.clone() });
+    let commands = Vec::from_iter(renewals.chain(ends).map(Command::Renew));
+    let outcomes = join_all(commands.iter().map(|it| node.proposer.propose(it))).await;
+    outcomes.iter().all(Result::is_ok)
 }
 
 async fn sweep(node: &Node) {
@@ -212,20 +228,12 @@ async fn process_due(node: &Node, term: u64, next: &mut NextLooks) -> bool {
     node.lanes.wake_lite(&node.state, &due.wake_lite);
     // Their renewal tells later leaders that they arrived.
     due.renew.extend(node.lanes.take_arrived(&node.state, ARRIVED_FOR, ARRIVED_MAX));
-    let mut more = false;
+    // What is not renewed now is looked at again.
+    let is_done = renew(node, &due.renew, now_ms + RENEWAL_MS, &due.abandoned).await;
+    let mut more = is_done && (due.renew.len() >= DUE_MAX || due.abandoned.len() >= DUE_MAX);
     // Each entry that is applied frees some of what was forgotten: one is written even when it renews nothing.
-    let has_forgotten = node.state.read().has_forgotten();
-    if has_forgotten || !due.renew.is_empty() || !due.abandoned.is_empty() {
-        let is_full = has_forgotten || due.renew.len() >= DUE_MAX || due.abandoned.len() >= DUE_MAX;
-        let command = Command::Renew(wire::Renew {
-            receipts: due.renew,
-            visible_at_ms: now_ms + RENEWAL_MS,
-            abandoned: due.abandoned,
-            messages_out: 0,
-        });
-        // What is not renewed now is looked at again.
-        let renewed = node.proposer.propose(&command).await;
-        more = is_full && renewed.is_ok();
+    if node.state.read().has_forgotten() {
+        more |= node.proposer.propose(&Command::Renew(wire::Renew::default())).await.is_ok();
     }
     let has_all_exhausted = due.exhausted.len() < DUE_MAX;
     let exhausted = due.exhausted.into_iter().map(async |receipt| {
@@ -235,7 +243,7 @@ async fn process_due(node: &Node, term: u64, next: &mut NextLooks) -> bool {
             ack::count_dead_letter(node, (receipt.group_id, receipt.topic_id));
         }
     });
-    futures::future::join_all(exhausted).await;
+    join_all(exhausted).await;
     if with_old && !more && has_all_exhausted {
         next.old_ms = now_ms + OLD_INTERVAL_MS.max(OLD_AGAIN_AFTER * took_ms);
     }
@@ -315,11 +323,11 @@ fn each_owned(
             let (visible_at_ms, queue_id, offset) = *place;
             // Otherwise it is stale: a reset left it in the index, perhaps with very many others.
             if let Some((record, receipt)) = delivery(consumption, ids, queue_id, offset) {
-                let owner = record.renew_client_id.as_str();
+                let owner = record.client_id().map_or("", |client_id| client_id);
                 let is_kept = now_ms.saturating_sub(record.delivered_ms) < RENEWED_FOR_MS
                     && *alive.entry(owner).or_insert_with(|| node.clients.is_alive(owner))
                     // An earlier leader renewed it, and knew that it had arrived.
-                    && (is_renewed(record) || lane.is_confirmed(&receipt));
+                    && (record.is_renewed() || lane.is_confirmed(&receipt));
                 if !add(receipt, is_kept) {
                     return;
                 }
@@ -339,7 +347,7 @@ fn delivery(
     (group_id, topic_id): (u32, u32),
     queue_id: u32,
     offset: u64,
-) -> Option<(&wire::InflightRecord, wire::Receipt)> {
+) -> Option<(&Out, wire::Receipt)> {
     let record = consumption.delivery(queue_id, offset).and_then(Delivery::out)?;
     let receipt = wire::Receipt { group_id, topic_id, queue_id, offset, nonce: record.nonce };
     Some((record, receipt))
@@ -467,7 +475,7 @@ pub(crate) mod tests {
         node.lanes.confirm(Some(term), receipts[0]);
         let is_renewed = |receipt: wire::Receipt| {
             let state = node.state.read();
-            is_renewed(state.delivery(&receipt).and_then(Delivery::out).unwrap())
+            state.delivery(&receipt).and_then(Delivery::out).unwrap().is_renewed()
         };
         let look = async || {
             process_due(&node, term, &mut NextLooks::default()).await;

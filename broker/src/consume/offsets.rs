@@ -1,5 +1,6 @@
 //! Offsets of consumers that hold them themselves: where a queue begins and ends, and how far a group is.
 
+use futures::future::join_all;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::ProposeError;
 use raftmq_raft_store::state::StateStore;
@@ -14,6 +15,7 @@ use crate::call::Subject;
 use crate::log::clock;
 use crate::node::Node;
 use crate::node::clients::Start;
+use crate::node::pulls::Noted;
 use crate::state;
 use crate::state::CommandReply;
 use crate::state::Queue;
@@ -76,6 +78,10 @@ impl Call for GetOffset {
         confirm(node).await?;
         let Found { topic_id, queue_id, .. } = find_queue(node, &self.topic, self.queue_id)?;
         let group_id = node.group_id(&self.group)?;
+        // Who takes over a queue goes on where the last pull said.
+        if let Some(noted) = node.commits.take((group_id, topic_id)) {
+            commit_noted(node, (group_id, topic_id), noted).await?;
+        }
         let state = node.state.read();
         let consumption = state.consumptions.get(&(group_id, topic_id));
         let progress = consumption.and_then(|it| it.progress(queue_id));
@@ -131,7 +137,7 @@ impl GetOffset {
             offset: if from_first { queue.min } else { queue.max },
         }));
         let is_new = queues.iter().any(|queue| i64::from(queue.queue_id) == self.queue_id);
-        is_new.then_some(wire::SetOffsets { group_id, topic_id, queues, is_commit: false })
+        is_new.then_some(wire::SetOffsets { group_id, topic_id, queues })
     }
 }
 
@@ -166,6 +172,7 @@ impl Call for CommitOffset {
         let found = find_queue(node, &self.topic, self.queue_id)?;
         let group_id = node.group_id(&self.group)?;
         let offset = within(self.offset, found.queue)?;
+        node.commits.forget((group_id, found.topic_id), found.queue_id);
         let Some(command) = commit(node, group_id, &found, offset) else { return Ok(()) };
         match node.proposer.propose(&command).await? {
             CommandReply::Rejected(rejection) => Err(rejection.into()),
@@ -200,44 +207,81 @@ impl CommitOffset {
 /// one again and again.
 fn commit(node: &Node, group_id: u32, found: &Found, offset: u64) -> Option<Command> {
     let Found { topic_id, queue_id, .. } = *found;
-    let is_there = {
+    let goes_back = {
         let state = node.state.read();
         let consumption = state.consumptions.get(&(group_id, topic_id));
         let progress = consumption.and_then(|it| it.progress(queue_id));
-        progress.is_some_and(|it| it.next_offset == offset && it.inflight.is_empty())
+        if progress.is_some_and(|it| it.next_offset == offset && it.inflight.is_empty()) {
+            return None;
+        }
+        progress.is_some_and(|it| offset < it.next_offset)
     };
-    if is_there {
-        return None;
-    }
     let queues = vec![wire::QueueOffset { queue_id, offset }];
-    // An earlier version takes each for a reset.
-    let is_commit = node.raft.feature_level() >= 1;
-    Some(Command::SetOffsets(wire::SetOffsets { group_id, topic_id, queues, is_commit }))
+    Some(match goes_back {
+        true => Command::SetOffsets(wire::SetOffsets { group_id, topic_id, queues }),
+        false => forward(node, (group_id, topic_id), queues),
+    })
 }
 
-/// Sets the offset of a group in a queue if that moves it forward. Waits only for the first offset in a queue: without one,
-/// a member that takes over the queue would begin at its end.
+/// The command that moves a group forward. An earlier version knows only resets.
+fn forward(
+    node: &Node,
+    (group_id, topic_id): (u32, u32),
+    queues: Vec<wire::QueueOffset>,
+) -> Command {
+    match node.raft.feature_level() {
+        0 => Command::SetOffsets(wire::SetOffsets { group_id, topic_id, queues }),
+        _ => Command::CommitOffsets(wire::CommitOffsets { group_id, topic_id, queues }),
+    }
+}
+
+/// Notes how far a pull says that its group is, for [`commit_pulled`]: a log entry for each pull would cost more than the
+/// pull. Only the first offset in a queue is stored at once: without one, a member that takes over the queue would begin at
+/// its end.
 pub(super) async fn commit_soon(
     node: &Node,
     group_id: u32,
     found: &Found,
     offset: u64,
 ) -> Result<(), Failure> {
-    let Queue { min, max, .. } = found.queue;
-    let known = {
-        let state = node.state.read();
-        let consumption = state.consumptions.get(&(group_id, found.topic_id));
-        let progress = consumption.and_then(|it| it.progress(found.queue_id));
-        progress.map(|progress| progress.next_offset)
-    };
-    if known >= Some(offset) || !(min..=max).contains(&offset) {
+    let Found { topic_id, queue_id, queue: Queue { min, max, .. } } = *found;
+    if !(min..=max).contains(&offset) {
         return Ok(());
     }
-    if let Some(command) = commit(node, group_id, found, offset) {
-        let submitted = node.proposer.slot().await?.submit(&command);
-        if known.is_none() {
-            submitted.outcome().await?;
+    let ids = (group_id, topic_id);
+    let known = node.state.read().consumptions.get(&ids).and_then(|consumption| {
+        Some((consumption.progress(queue_id)?.next_offset, consumption.reset_at))
+    });
+    match known {
+        Some((known, _)) if known >= offset => (),
+        Some((_, reset_at)) => node.commits.note(ids, reset_at, queue_id, offset),
+        None => {
+            let first = forward(node, ids, vec![wire::QueueOffset { queue_id, offset }]);
+            node.proposer.propose(&first).await?;
         }
+    }
+    Ok(())
+}
+
+/// Commits what pulls have said since the last time, with one command for all queues of a group in a topic. If that fails,
+/// the next pulls say it again.
+pub(crate) async fn commit_pulled(node: &Node) {
+    let all = node.commits.take_all().into_iter();
+    join_all(all.map(|(ids, noted)| commit_noted(node, ids, noted))).await;
+}
+
+async fn commit_noted(node: &Node, ids: (u32, u32), noted: Noted) -> Result<(), Failure> {
+    let queues = node.state.read().consumptions.get(&ids).map_or(Vec::new(), |consumption| {
+        // Otherwise it would undo a reset.
+        let offsets = noted.offsets.into_iter().filter(|_| consumption.reset_at == noted.reset_at);
+        let is_ahead = |(queue_id, offset): &(u32, u64)| {
+            consumption.progress(*queue_id).is_some_and(|it| it.next_offset < *offset)
+        };
+        let ahead = offsets.filter(is_ahead);
+        ahead.map(|(queue_id, offset)| wire::QueueOffset { queue_id, offset }).collect()
+    });
+    if !queues.is_empty() {
+        node.proposer.propose(&forward(node, ids, queues)).await?;
     }
     Ok(())
 }

@@ -283,6 +283,7 @@ mod tests {
     use super::*;
     use crate::broker::assemble_alone;
     use crate::consume::GetOffset;
+    use crate::consume::commit_pulled;
     use crate::consume::receive::tests::fill;
     use crate::consume::receive::tests::make_anew;
     use crate::log::clock;
@@ -365,6 +366,35 @@ mod tests {
         pull(1, Duration::ZERO).carry_out(&node, &caller).await.unwrap();
         let offset = get_offset("g", 0).carry_out(&node, &caller).await;
         assert!(matches!(offset, Ok(1)), "{offset:?}");
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn what_pulls_commit_takes_one_entry_and_undoes_no_reset() {
+        let (node, raft, _directory) = assemble_alone().await;
+        let message =
+            |id: u64| NewMessage { message_id: id.to_string().into(), ..Default::default() };
+        fill(&node, false, (0..9).map(message).collect()).await;
+        let caller = Caller::for_test(&node);
+        let commit = async |offset| {
+            let pull = Pull { commit: Some(offset), ..pull(9, Duration::ZERO) };
+            pull.carry_out(&node, &caller).await.unwrap();
+        };
+        let stored = || node.state.read().consumptions.get(&(1, 1)).unwrap().queues[&0].next_offset;
+        for offset in 1..=4 {
+            commit(offset).await;
+        }
+        assert_eq!(stored(), 1, "the first one is stored at once");
+        commit_pulled(&node).await;
+        assert_eq!(stored(), 4);
+        commit(5).await;
+        assert!(matches!(get_offset("g", 0).carry_out(&node, &caller).await, Ok(5)));
+        commit(6).await;
+        let queues = vec![wire::QueueOffset { queue_id: 0, offset: 2 }];
+        let reset = wire::SetOffsets { group_id: 1, topic_id: 1, queues };
+        node.proposer.propose(&Command::SetOffsets(reset)).await.unwrap();
+        commit_pulled(&node).await;
+        assert_eq!(stored(), 2);
         raft.shutdown().await;
     }
 

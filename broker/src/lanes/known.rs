@@ -1,4 +1,4 @@
-//! Index entries for a choice of messages. It is made under locks, and so it reads nothing.
+//! Index entries for a choice of messages. Other receives of its lane wait for it, and so it reads nothing.
 //!
 //! Those of the newest messages are in memory. What else a choice lacks it notes: that is read on a thread that may
 //! wait for the disk, and then the choice begins again. Of new messages more are read than one receive takes: the lane
@@ -14,9 +14,8 @@ use super::filter::Filter;
 use super::select::SCANNED_MAX;
 use crate::state;
 use crate::state::IndexEntry;
-use crate::state::Queue;
-use crate::state::RecentIndex;
-use crate::state::Topic;
+use crate::state::Place;
+use crate::state::Receivable;
 
 /// What a choice lacks.
 pub(crate) enum Unread {
@@ -125,74 +124,59 @@ impl Known {
         self.behind.extend(next.behind);
         self.new.extend(next.new);
     }
-}
 
-/// The index entries that a choice in a topic has.
-#[derive(Clone, Copy)]
-pub(super) struct IndexView<'a> {
-    pub(super) topic: &'a Topic,
-    pub(super) recent: &'a RecentIndex,
-    pub(super) known: &'a Known,
-}
-
-impl<'a> IndexView<'a> {
     /// `Some(None)`: there is no index entry. `None`: it has to be read first, and is noted for that.
     pub(super) fn entry(
-        self,
+        &self,
         unread: &mut Vec<Unread>,
-        queue_id: u32,
-        offset: u64,
+        place: &Place,
     ) -> Option<Option<IndexEntry>> {
-        let recent = self.recent.get(self.topic, queue_id, offset).map(Some);
-        let found = recent.or_else(|| self.known.entries.get(&(queue_id, offset)).copied());
+        let read = || self.entries.get(&place.position()).copied();
+        let found = place.entry.map(Some).or_else(read);
         if found.is_none() {
-            unread.push(Unread::Entry(queue_id, offset));
+            unread.push(Unread::Entry(place.queue_id, place.offset));
         }
         found
     }
 
     /// What was read of new messages of a queue from `offset` on: for this receive, or `ahead` by an earlier one.
-    pub(super) fn read_entries(
-        self,
+    pub(super) fn read_entries<'a>(
+        &'a self,
         queue_id: u32,
         offset: u64,
         ahead: Option<&'a NewEntries>,
     ) -> Option<&'a NewEntries> {
-        // In other queues messages may have been replaced or taken out since.
-        let is_whole = self.topic.queue(queue_id).is_some_and(Queue::is_whole);
-        let read = self.known.new.get(&queue_id).into_iter().chain(ahead.filter(|_| is_whole));
+        let read = self.new.get(&queue_id).into_iter().chain(ahead);
         read.filter(|read| read.reaches(offset)).max_by_key(|read| read.offsets.end)
-    }
-
-    /// New messages of a queue, in order; `read` is from [`Self::read_entries`]. One without an index entry is the last: it
-    /// and those after it have to be read first.
-    pub(super) fn new_entries(
-        self,
-        queue_id: u32,
-        new: Range<u64>,
-        read: Option<&'a NewEntries>,
-    ) -> impl Iterator<Item = (u64, Option<IndexEntry>)> {
-        let (known, until) = read.map_or((&[][..], new.start), |read| {
-            let first = read.entries.partition_point(|(offset, _)| *offset < new.start);
-            (&read.entries[first..], read.offsets.end)
-        });
-        let known = known.iter().map(|(offset, entry)| (*offset, Some(*entry)));
-        let recent = (until..new.end)
-            .map(move |offset| (offset, self.recent.get(self.topic, queue_id, offset)));
-        known.chain(recent)
     }
 
     /// Offsets of what is held behind a message, as far as one receive may take it. `None`: see [`Self::entry`].
     pub(super) fn held_behind(
-        self,
+        &self,
         unread: &mut Vec<Unread>,
         (queue_id, offset): (u32, u64),
         message_group_hash: u64,
-    ) -> Option<&'a [u64]> {
-        let behind = self.known.behind.get(&(queue_id, message_group_hash, offset));
+    ) -> Option<&[u64]> {
+        let behind = self.behind.get(&(queue_id, message_group_hash, offset));
         if behind.is_none() {
             unread.push(Unread::Behind(queue_id, message_group_hash, offset));
         }
         behind.map(Vec::as_slice)
     }
+}
+
+/// New messages of a queue, in order; `read` is from [`Known::read_entries`]. One without an index entry is the last that can
+/// be chosen: it and those after it have to be read first.
+pub(super) fn new_places<'a>(
+    state: Receivable<'a>,
+    queue_id: u32,
+    new: Range<u64>,
+    read: Option<&'a NewEntries>,
+) -> impl Iterator<Item = Place> {
+    let (known, until) = read.map_or((&[][..], new.start), |read| {
+        let first = read.entries.partition_point(|(offset, _)| *offset < new.start);
+        (&read.entries[first..], read.offsets.end)
+    });
+    let known = known.iter().map(move |(offset, entry)| ((queue_id, *offset), Some(*entry)));
+    state.places_with(known.chain((until..new.end).map(move |offset| ((queue_id, offset), None))))
 }

@@ -1,6 +1,6 @@
 //! A lane: the leader's view of one consumer group in one topic, in which it chooses who gets what.
 //!
-//! Choosing is quick, under locks, and reads nothing; the choice becomes a checkout command, and only what its
+//! Choosing works on small copies of the state (`state::receivable`), and reads nothing from the disk. The choice becomes a checkout command, and only what its
 //! outcome grants is delivered. Until then what was chosen is reserved, so that concurrent receives
 //! choose different messages and several checkouts can be under way.
 //!
@@ -32,7 +32,6 @@ use tokio::sync::Semaphore;
 use super::filter::Filter;
 use super::judge::JUDGES_MAX;
 use super::judge::Unjudged;
-use super::known::IndexView;
 use super::known::Unread;
 use super::lite::LiteLane;
 use super::select::IndexEntries;
@@ -47,7 +46,10 @@ use crate::refusal::Limit;
 use crate::refusal::Refusal;
 use crate::state;
 use crate::state::CommandReply;
+use crate::state::Cursors;
 use crate::state::Delivery;
+use crate::state::Out;
+use crate::state::Receivable;
 use crate::state::SharedState;
 use crate::state::command::Command;
 
@@ -218,10 +220,8 @@ impl Lanes {
             };
             kept.extend(state.find_all(&next, |state, receipt| {
                 let record = state.delivery(receipt).and_then(Delivery::out);
-                let is_kept = |it: &&wire::InflightRecord| {
-                    it.nonce == receipt.nonce
-                        && !it.renew_client_id.is_empty()
-                        && !state::is_renewed(it)
+                let is_kept = |it: &&Out| {
+                    it.nonce == receipt.nonce && it.client_id().is_some() && !it.is_renewed()
                 };
                 record.filter(is_kept).map(|_| *receipt)
             }));
@@ -347,18 +347,12 @@ impl Lane {
     /// Chooses up to `request.count` messages and submits their checkout to `slot`.
     pub(crate) fn choose(&self, state: &SharedState, request: &Request<'_>, slot: Slot) -> Choice {
         let mut reservations = self.reservations.lock();
-        let state = state.read();
-        let (Some(topic), Some(consumption)) =
-            (state.topics.get(&request.ids.1), state.consumptions.get(&request.ids))
-        else {
-            return Choice::Nothing;
-        };
-        let others = self.others(consumption, request.filter);
-        reservations.settle(topic, consumption);
-        let index = IndexView { topic, recent: &state.recent, known: request.known };
-        let view = View { index, consumption, request, others: &others };
+        let state = request.receivable(state);
+        let Some(cursors) = state.cursors() else { return Choice::Nothing };
+        let others = self.others(state, &cursors, request.filter);
+        reservations.settle(&cursors);
+        let view = View { state, cursors: &cursors, request, others: &others };
         let selection = reservations.select(&view);
-        drop(state);
         if selection.lacks_unread() {
             return Choice::Unread(slot, selection.unread);
         }
@@ -416,16 +410,16 @@ impl Lane {
     }
 
     /// The filters of the group's other subscriptions.
-    fn others(&self, consumption: &state::Consumption, own: &Filter) -> Vec<Filter> {
-        if consumption.subscriptions.len() <= 1 {
+    fn others(&self, state: Receivable<'_>, cursors: &Cursors, own: &Filter) -> Vec<Filter> {
+        if cursors.subscription_count <= 1 {
             return Vec::new();
         }
         let Filters { known, changed_at } = &mut *self.filters.lock();
-        if changed_at.replace(consumption.subscriptions_at) != Some(consumption.subscriptions_at) {
-            known.retain(|known| consumption.subscriptions.contains(&known.subscription));
-            for subscription in &consumption.subscriptions {
-                if !known.iter().any(|known| known.subscription == *subscription) {
-                    let subscription = subscription.clone();
+        if changed_at.replace(cursors.subscriptions_at) != Some(cursors.subscriptions_at) {
+            let subscriptions = state.subscriptions();
+            known.retain(|known| subscriptions.contains(&known.subscription));
+            for subscription in subscriptions {
+                if !known.iter().any(|known| known.subscription == subscription) {
                     let filter = Filter::of_subscription(&subscription);
                     known.push(Known { subscription, filter, seen: Instant::now() });
                 }

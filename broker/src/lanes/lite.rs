@@ -22,19 +22,21 @@ use raftmq_env::time::Instant;
 use raftmq_proto::raftmq as wire;
 use tokio::sync::Notify;
 
-use super::known::IndexView;
 use super::known::Unread;
+use super::known::new_places;
 use super::lane::Choice;
 use super::lane::Lane;
 use super::lane::submit;
 use super::select::Request;
 use super::select::Selection;
-use super::select::came_back;
 use crate::log::proposer::Slot;
 use crate::state::Consumption;
 use crate::state::Delivery;
+use crate::state::Place;
+use crate::state::Progress;
+use crate::state::Receivable;
 use crate::state::SharedState;
-use crate::state::State;
+use crate::state::Status;
 use crate::state::Topic;
 use raftmq_env::sync::Mutex;
 
@@ -180,7 +182,7 @@ impl Lane {
     ) -> Choice {
         let mut members = self.lite.0.lock();
         let mut selection = Selection::default();
-        members.select_reread(state, request, &mut selection);
+        members.select_reread(request.receivable(state), request, &mut selection);
         if !selection.unread.is_empty() {
             return Choice::Unread(slot, selection.unread);
         }
@@ -231,26 +233,24 @@ impl Members {
     }
 
     /// What went to the same attempt before, whose answer got lost.
-    fn select_reread(&self, state: &SharedState, request: &Request<'_>, selection: &mut Selection) {
-        let state = state.read();
-        let Some(index) = index(&state, request) else { return };
-        let Some(consumption) = state.consumptions.get(&request.ids) else { return };
-        let mut places = Vec::new();
-        for place in consumption.attempts.get(&request.attempt_hash).into_iter().flatten() {
-            let (queue_id, offset) = *place;
-            let progress = consumption.progress(queue_id);
-            let first = progress.and_then(|it| it.inflight.keys().next());
+    fn select_reread(
+        &self,
+        state: Receivable<'_>,
+        request: &Request<'_>,
+        selection: &mut Selection,
+    ) {
+        let mut positions = Vec::new();
+        for place in state.places(state.of_attempt(request.attempt_hash)) {
+            let Place { queue_id, offset, status, .. } = place;
+            let first = state.of_queue(queue_id, Progress::commit_offset);
             let in_order =
-                first.is_some_and(|first| *first == offset || places.contains(&(queue_id, *first)));
-            // Otherwise it is stale: a reset left it in the index.
-            let is_there = consumption.delivery(queue_id, offset).is_some();
-            if is_there && in_order && !self.busy.contains_key(&queue_id) {
-                places.push(*place);
+                first.is_some_and(|it| it == offset || positions.contains(&(queue_id, it)));
+            // Without a delivery it is stale: a reset left it in the index.
+            if status == Status::None || !in_order || self.busy.contains_key(&queue_id) {
+                continue;
             }
-        }
-        for (queue_id, offset) in places {
-            let entry = index.entry(&mut selection.unread, queue_id, offset);
-            if let Some(entry) = entry.flatten() {
+            positions.push((queue_id, offset));
+            if let Some(entry) = request.known.entry(&mut selection.unread, &place).flatten() {
                 selection.add_reread(queue_id, offset, entry);
             }
         }
@@ -274,7 +274,7 @@ impl Members {
         let mut unread = Vec::new();
         while let Some(part) = self.next(state, request) {
             let queue_id = part.queue_id;
-            if !select_of(&state.read(), request, part, selection) {
+            if !select_of(request.receivable(state), request, part, selection) {
                 unread.push(queue_id);
             }
             // Clients that work off an answer one by one would let a failing message hold up others.
@@ -343,7 +343,8 @@ impl Part {
         request: &Request<'_>,
     ) -> Option<Self> {
         let (progress, queue) = (consumption.progress(queue_id)?, topic.queue(queue_id)?);
-        let may_go = |it: &Delivery| it.out().is_none_or(|record| came_back(request, record));
+        let may_go =
+            |it: &Delivery| Status::of(it, request.now_ms, request.max_attempts) != Status::Out;
         let again = progress.inflight.iter().take_while(|(_, delivery)| may_go(delivery));
         let again = Vec::from_iter(again.take(request.count).map(|(offset, _)| *offset));
         let new = match progress.inflight.is_empty() {
@@ -354,19 +355,17 @@ impl Part {
     }
 }
 
-/// What is known of the index entries of the topic.
-fn index<'a>(state: &'a State, request: &Request<'a>) -> Option<IndexView<'a>> {
-    let topic = state.topics.get(&request.ids.1)?;
-    Some(IndexView { topic, recent: &state.recent, known: request.known })
-}
-
 /// Adds what may go of one lite topic. Returns `false` when its index entries have to be read first.
-fn select_of(state: &State, request: &Request<'_>, part: Part, selection: &mut Selection) -> bool {
+fn select_of(
+    state: Receivable<'_>,
+    request: &Request<'_>,
+    part: Part,
+    selection: &mut Selection,
+) -> bool {
     let Part { queue_id, again, new } = part;
-    let Some(index) = index(state, request) else { return true };
-    let entry = |offset: &u64| index.entry(&mut selection.unread, queue_id, *offset);
+    let places = state.places(again.iter().map(|offset| (queue_id, *offset)));
     // All of them are read at once.
-    let entries = Vec::from_iter(again.iter().map(entry));
+    let entries = Vec::from_iter(places.map(|it| request.known.entry(&mut selection.unread, &it)));
     if entries.iter().any(Option::is_none) {
         return false;
     }
@@ -384,8 +383,8 @@ fn select_of(state: &State, request: &Request<'_>, part: Part, selection: &mut S
         next_offset: new.end,
         ..Default::default()
     };
-    let read = index.read_entries(queue_id, new.start, None);
-    for (offset, entry) in index.new_entries(queue_id, new.clone(), read) {
+    let read = request.known.read_entries(queue_id, new.start, None);
+    for Place { offset, entry, .. } in new_places(state, queue_id, new.clone(), read) {
         if entry.is_none() {
             selection.unread.push(Unread::New(queue_id, new.clone(), 0));
         }

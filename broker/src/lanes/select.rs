@@ -3,6 +3,7 @@
 //! A message that the receiving member may not get yet is held back: an earlier message of its message
 //! group is not consumed (FIFO groups), or only the filter of another member matches it.
 //!
+//! It works on copies, without the lock of the state, which may change meanwhile: `apply` checks every choice again.
 //! Nothing is read here: what is not in memory is noted, and selected the next time. Reservations stay as they are until a
 //! selection is used ([`Reservations::keep`]).
 //!
@@ -21,15 +22,17 @@ use super::judge::JUDGED_BYTES_MAX;
 use super::judge::JUDGED_MAX;
 use super::judge::Judged;
 use super::judge::Wanted;
-use super::known::IndexView;
 use super::known::Known;
 use super::known::NewEntries;
 use super::known::Unread;
-use crate::state;
-use crate::state::Delivery;
+use super::known::new_places;
+use crate::state::Cursors;
 use crate::state::IndexEntry;
-use crate::state::Queue;
-use crate::state::Topic;
+use crate::state::Place;
+use crate::state::Progress;
+use crate::state::Receivable;
+use crate::state::SharedState;
+use crate::state::Status;
 
 /// Index entries looked at in one choice. A filter that matches little gives way after this many.
 pub(super) const SCANNED_MAX: usize = 2048;
@@ -79,10 +82,18 @@ pub(crate) struct Request<'a> {
     pub(crate) known: &'a Known,
 }
 
+impl Request<'_> {
+    /// What it may receive.
+    pub(super) fn receivable<'a>(&self, state: &'a SharedState) -> Receivable<'a> {
+        let Self { ids, now_ms, max_attempts, count, .. } = *self;
+        Receivable { state, ids, now_ms, max_attempts, count }
+    }
+}
+
 /// What a choice looks at.
 pub(super) struct View<'a> {
-    pub(super) index: IndexView<'a>,
-    pub(super) consumption: &'a state::Consumption,
+    pub(super) state: Receivable<'a>,
+    pub(super) cursors: &'a Cursors,
     pub(super) request: &'a Request<'a>,
     pub(super) others: &'a [Filter],
 }
@@ -165,27 +176,18 @@ impl View<'_> {
         known.copied()
     }
 
-    /// Whether everything before it in its message group is consumed or in the pick.
-    fn is_its_turn(
-        &self,
-        selection: &Selection,
-        queue_id: u32,
-        offset: u64,
-        message_group_hash: u64,
-    ) -> bool {
-        if !self.request.fifo || message_group_hash == 0 {
-            return true;
-        }
-        let progress = self.consumption.progress(queue_id);
-        progress.is_none_or(|progress| {
-            let mut before = progress.before_in_message_group(message_group_hash, offset);
-            let together = !self.request.one_per_message_group;
-            before.all(|before| together && selection.entries.contains_key(&(queue_id, before)))
-        })
+    /// Whether everything before it in its message group is consumed or selected. The previous one was selected only if it
+    /// was its turn.
+    fn is_its_turn(&self, selection: &Selection, place: &Place) -> bool {
+        let together = !self.request.one_per_message_group;
+        let is_selected = |offset| selection.entries.contains_key(&(place.queue_id, offset));
+        let previous = place.previous.filter(|_| self.request.fifo);
+        previous.is_none_or(|previous| together && is_selected(previous))
     }
 }
 
 /// How many messages of a queue are with a group, and held back for it.
+#[derive(Default)]
 struct Room {
     handed_out: usize,
     held_back: usize,
@@ -197,16 +199,7 @@ struct Room {
 
 impl Room {
     /// With what is reserved up to `next` (exclusive).
-    fn of(
-        consumption: &state::Consumption,
-        queue_id: u32,
-        next: u64,
-        now_ms: u64,
-        filter_hash: u64,
-    ) -> Self {
-        let Some(progress) = consumption.progress(queue_id) else {
-            return Self { handed_out: 0, held_back: 0, own: 0, came_back: 0 };
-        };
+    fn of(progress: &Progress, next: u64, now_ms: u64, filter_hash: u64) -> Self {
         let reserved = next.saturating_sub(progress.next_offset) as usize;
         let handed_out = progress.inflight.len() - progress.held_back_count + reserved;
         let out_until = progress.out_until.get(&filter_hash);
@@ -285,59 +278,42 @@ impl Selection {
     }
 }
 
-/// Where a group goes on in a queue.
-fn cursor(consumption: &state::Consumption, queue_id: u32, queue: &Queue) -> u64 {
-    consumption.queues.get(&queue_id).map_or(queue.min, |progress| progress.next_offset)
-}
-
-/// Whether the time of a delivery has run out, and another one is to follow.
-pub(super) fn came_back(request: &Request<'_>, record: &wire::InflightRecord) -> bool {
-    // Only `upkeep` knows whether an owner has gone: while this node stood still or was down, nobody could renew.
-    record.visible_at_ms <= request.now_ms
-        && !state::is_exhausted(record, request.max_attempts)
-        && !state::is_owned(record)
-}
-
 impl Reservations {
     /// Begins at the replicated cursor of each queue, unless something is under way that moves it: only then are
     /// reservations ahead of it. What comes back may be under way all the time.
-    pub(super) fn settle(&mut self, topic: &Topic, consumption: &state::Consumption) {
-        let is_reset =
-            std::mem::replace(&mut self.reset_at, consumption.reset_at) != consumption.reset_at;
-        self.queues.resize(topic.queues.len(), Reserved::default());
-        for ((id, queue), own) in (0..).zip(&topic.queues).zip(&mut self.queues) {
+    pub(super) fn settle(&mut self, cursors: &Cursors) {
+        let is_reset = std::mem::replace(&mut self.reset_at, cursors.reset_at) != cursors.reset_at;
+        self.queues.resize(cursors.queues.len(), Reserved::default());
+        for (queue, own) in cursors.queues.iter().zip(&mut self.queues) {
             own.stale |= is_reset;
             if own.moving == 0 {
-                (own.next, own.stale) = (cursor(consumption, id, queue), false);
+                (own.next, own.stale) = (queue.next_offset, false);
             }
         }
-        if self.ready_as_of != consumption.subscriptions_at {
+        if self.ready_as_of != cursors.subscriptions_at {
             // What others wanted may be wanted by nobody now.
-            self.ready_as_of = consumption.subscriptions_at;
+            self.ready_as_of = cursors.subscriptions_at;
             self.ready_from.clear();
         }
     }
 
-    /// Whether nothing may be chosen in a queue: in a FIFO group what is under way may hold up whatever is chosen now.
+    /// Whether nothing may be chosen in a queue: in a FIFO group what is under way may hold up whatever is chosen now. So
+    /// it is in one that was added since the choice began.
     fn is_busy(&self, request: &Request<'_>, queue_id: u32) -> bool {
-        request.fifo && self.queues.get(queue_id as usize).is_some_and(|it| it.under_way > 0)
-    }
-
-    /// Whether the same attempt asked before, and what it got is not known yet, or not all of it may be chosen.
-    fn is_attempt_busy(&self, view: &View<'_>) -> bool {
-        let hash = view.request.attempt_hash;
-        let mut positions = view.consumption.attempts.get(&hash).into_iter().flatten();
-        self.attempts.contains(&hash)
-            || positions.any(|(queue_id, _)| self.is_busy(view.request, *queue_id))
+        self.queues.get(queue_id as usize).is_none_or(|it| request.fifo && it.under_way > 0)
     }
 
     /// Selects messages for one receive.
     pub(super) fn select(&self, view: &View<'_>) -> Selection {
-        let mut selection = Selection::default();
-        if self.is_attempt_busy(view) {
+        let (mut selection, request) = (Selection::default(), view.request);
+        let before = view.state.of_attempt(request.attempt_hash);
+        // The same attempt asked before, and what it got is not known yet, or not all of it may be chosen.
+        if self.attempts.contains(&request.attempt_hash)
+            || before.iter().any(|(queue_id, _)| self.is_busy(request, *queue_id))
+        {
             return selection;
         }
-        self.select_reread(view, &mut selection);
+        select_reread(view, before, &mut selection);
         if selection.queues.is_empty() && selection.unread.is_empty() {
             self.select_again(view, &mut selection);
             self.select_ready(view, &mut selection);
@@ -392,18 +368,6 @@ impl Reservations {
         }
     }
 
-    /// What came back, from where the last choice stopped.
-    fn due<'a>(
-        &self,
-        consumption: &'a state::Consumption,
-        request: &Request<'_>,
-    ) -> impl Iterator<Item = (u64, u32, u64)> + use<'a> {
-        let now = (request.now_ms + 1, 0, 0);
-        let first = self.first_due.min(now);
-        let after = consumption.free(..request.max_attempts, first..now);
-        after.chain(consumption.free(..request.max_attempts, (0, 0, 0)..first))
-    }
-
     /// The turn before which the filter wants nothing of what was held back.
     fn ready_from(&self, filter: &Filter) -> u64 {
         self.ready_from.iter().find(|(known, _)| known == filter).map_or(0, |(_, turn)| *turn)
@@ -418,81 +382,49 @@ impl Reservations {
         })
     }
 
-    /// What went to the same attempt before, whose answer got lost.
-    fn select_reread(&self, view: &View<'_>, selection: &mut Selection) {
-        let positions = view.consumption.attempts.get(&view.request.attempt_hash);
-        for (queue_id, offset) in positions.into_iter().flatten() {
-            let Some(delivery) = view.consumption.delivery(*queue_id, *offset) else { continue };
-            // All of them are read at once, also those whose turn has not come.
-            let entry = view.index.entry(&mut selection.unread, *queue_id, *offset);
-            let its_turn =
-                view.is_its_turn(selection, *queue_id, *offset, delivery.message_group_hash());
-            if let Some(entry) = entry.flatten().filter(|_| its_turn) {
-                selection.add_reread(*queue_id, *offset, entry);
-            }
-        }
-    }
-
     /// Selects messages that were handed out and came back. Those that went out with the same filter come first: there may be
     /// very many that only consumers with other filters want.
     fn select_again(&self, view: &View<'_>, selection: &mut Selection) {
-        let (consumption, request) = (view.consumption, view.request);
+        let View { state, request, .. } = *view;
         let mut own = HashSet::new();
         if !view.others.is_empty() {
-            for position in self.own_due(view).take(DUE_SCANNED_MAX) {
+            let queue_ids = self.queues(self.queues.len(), request).map(|id| id as u32);
+            let due = state.due_of_filter(request.filter_hash, queue_ids, DUE_SCANNED_MAX);
+            for place in state.places(due) {
                 if selection.is_full(request) || selection.is_full_of_unjudged(request) {
                     break;
                 }
-                own.insert(position);
-                self.select_due(view, position, selection);
+                own.insert(place.position());
+                self.select_due(view, &place, selection);
             }
         }
-        for (at, due) in self.due(consumption, request).enumerate() {
-            let (_, queue_id, offset) = due;
+        let due = state.due(self.first_due, DUE_SCANNED_MAX + 1);
+        let places = state.places(due.iter().map(|(_, queue_id, offset)| (*queue_id, *offset)));
+        for (at, place) in places.enumerate() {
             if selection.is_full(request)
                 || at >= DUE_SCANNED_MAX
                 || selection.is_full_of_unjudged(request)
             {
                 selection.more = true;
-                selection.first_due = Some(due);
+                selection.first_due = Some(due[at]);
                 break;
             }
-            if !own.contains(&(queue_id, offset)) {
-                self.select_due(view, (queue_id, offset), selection);
+            if !own.contains(&place.position()) {
+                self.select_due(view, &place, selection);
             }
         }
     }
 
-    /// Messages that went out with the filter of this receive and came back, by queue.
-    fn own_due<'a>(&self, view: &View<'a>) -> impl Iterator<Item = (u32, u64)> + use<'a> {
-        let (consumption, filter_hash) = (view.consumption, view.request.filter_hash);
-        let now = (view.request.now_ms + 1, 0);
-        let queues = self.queues(view.index.topic.queues.len(), view.request);
-        queues.flat_map(move |queue_id| {
-            let queue_id = queue_id as u32;
-            let progress = consumption.progress(queue_id);
-            let own = progress.and_then(|it| it.out_until.get(&filter_hash));
-            let past = own.into_iter().flat_map(move |it| it.range(..now));
-            past.map(move |(_, offset)| (queue_id, *offset))
-        })
-    }
-
     /// Selects a message whose time ran out, if it may go.
-    fn select_due(
-        &self,
-        view: &View<'_>,
-        (queue_id, offset): (u32, u64),
-        selection: &mut Selection,
-    ) {
-        let delivery = view.consumption.delivery(queue_id, offset);
-        let Some(record) = delivery.and_then(Delivery::out) else { return };
-        if !self.may_go_again(view.request, queue_id, offset, record)
-            || !view.is_its_turn(selection, queue_id, offset, record.group_hash)
+    fn select_due(&self, view: &View<'_>, place: &Place, selection: &mut Selection) {
+        let Place { queue_id, offset, message_group_hash, .. } = *place;
+        if !self.may_go_again(view.request, place)
+            || !view.is_its_turn(selection, place)
             || selection.entries.contains_key(&(queue_id, offset))
         {
             return;
         }
-        let Some(entry) = view.index.entry(&mut selection.unread, queue_id, offset) else { return };
+        let Some(entry) = view.request.known.entry(&mut selection.unread, place) else { return };
         let Some(entry) = entry else {
             // In a compacted topic it was replaced.
             selection.queue(queue_id).dropped.push(offset);
@@ -501,7 +433,7 @@ impl Reservations {
         match view.wanted(selection, (queue_id, offset), &entry) {
             Some(Wanted::Here) => {
                 selection.add_again(queue_id, offset, entry);
-                self.select_followers(view, queue_id, offset, record.group_hash, selection);
+                self.select_followers(view, queue_id, offset, message_group_hash, selection);
             }
             // It went to a member with a filter that is gone.
             Some(Wanted::Nowhere) => selection.queue(queue_id).dropped.push(offset),
@@ -510,18 +442,12 @@ impl Reservations {
     }
 
     /// Whether a message that was handed out before may be handed out now.
-    fn may_go_again(
-        &self,
-        request: &Request<'_>,
-        queue_id: u32,
-        offset: u64,
-        record: &wire::InflightRecord,
-    ) -> bool {
-        came_back(request, record) && !self.is_reserved(request, queue_id, offset)
+    fn may_go_again(&self, request: &Request<'_>, place: &Place) -> bool {
+        place.status == Status::CameBack && !self.is_reserved(request, place)
     }
 
-    fn is_reserved(&self, request: &Request<'_>, queue_id: u32, offset: u64) -> bool {
-        self.again.contains(&(queue_id, offset)) || self.is_busy(request, queue_id)
+    fn is_reserved(&self, request: &Request<'_>, place: &Place) -> bool {
+        self.again.contains(&place.position()) || self.is_busy(request, place.queue_id)
     }
 
     /// What comes after a picked message in its message group, as far as it may go now.
@@ -533,41 +459,38 @@ impl Reservations {
         message_group_hash: u64,
         selection: &mut Selection,
     ) {
-        let Some(progress) = view.consumption.progress(queue_id) else { return };
-        let Some(offsets) = progress.message_groups.get(&message_group_hash) else { return };
-        if view.request.one_per_message_group || selection.is_full(view.request) {
+        let View { state, request, .. } = *view;
+        if message_group_hash == 0 || request.one_per_message_group || selection.is_full(request) {
             return;
         }
-        let behind = match progress.behind_count {
-            0 => Some(&[][..]),
-            _ => view.index.held_behind(
-                &mut selection.unread,
-                (queue_id, offset),
-                message_group_hash,
-            ),
+        let position = (queue_id, offset);
+        let Some((followers, has_behind)) = state.followers(position, message_group_hash) else {
+            return;
+        };
+        let behind = match has_behind {
+            true => request.known.held_behind(&mut selection.unread, position, message_group_hash),
+            false => Some(&[][..]),
         };
         if behind.is_none_or(|behind| !behind.is_empty()) {
             // Some may have to stay behind: nothing new of this message group may overtake them.
             selection.blocked.insert((queue_id, message_group_hash));
         }
-        let behind = behind.into_iter().flatten();
-        let followers = offsets.range(offset + 1..).chain(behind).copied();
+        let followers = followers.iter().chain(behind.into_iter().flatten()).take(request.count);
         let mut is_known = true;
-        for follower in followers.take(view.request.count) {
-            let record = progress.inflight.get(&follower).and_then(Delivery::out);
-            let may_go = |record| self.may_go_again(view.request, queue_id, follower, record);
-            if !record.is_none_or(may_go) || selection.is_full(view.request) {
+        for place in state.places(followers.map(|offset| (queue_id, *offset))) {
+            let was_out = matches!(place.status, Status::Out | Status::CameBack);
+            if (was_out && !self.may_go_again(request, &place)) || selection.is_full(request) {
                 break;
             }
-            let entry = view.index.entry(&mut selection.unread, queue_id, follower);
+            let entry = request.known.entry(&mut selection.unread, &place);
             is_known &= entry.is_some();
             if !is_known {
                 // The others are read with it.
                 continue;
             }
             let Some(entry) = entry.flatten() else { break };
-            match view.wanted(selection, (queue_id, follower), &entry) {
-                Some(Wanted::Here) => selection.add_again(queue_id, follower, entry),
+            match view.wanted(selection, place.position(), &entry) {
+                Some(Wanted::Here) => selection.add_again(queue_id, place.offset, entry),
                 _ => break,
             }
         }
@@ -576,10 +499,12 @@ impl Reservations {
     /// What was held back and may go now, in the order in which it became ready. What only others want is passed over
     /// once, since there may be very much of it.
     fn select_ready(&self, view: &View<'_>, selection: &mut Selection) {
-        let consumption = view.consumption;
         let from = self.ready_from(view.request.filter);
         let (mut next, mut only_others) = (from, true);
-        for (at, (turn, (queue_id, offset))) in consumption.ready.since(from).enumerate() {
+        let ready = view.state.ready(from, SCANNED_MAX + 1);
+        let places = view.state.places(ready.iter().map(|(_, position)| *position));
+        for (at, place) in places.enumerate() {
+            let (turn, (queue_id, offset)) = ready[at];
             if selection.is_full(view.request)
                 || at >= SCANNED_MAX
                 || selection.is_full_of_unjudged(view.request)
@@ -588,18 +513,18 @@ impl Reservations {
                 selection.unseen = next > from;
                 break;
             }
-            if consumption.delivery(queue_id, offset).is_none() {
+            if place.status == Status::None {
                 // It is stale: a reset left it in the index, perhaps with very many others.
                 if only_others {
                     next = turn + 1;
                 }
                 continue;
             }
-            let reserved = self.is_reserved(view.request, queue_id, offset);
+            let reserved = self.is_reserved(view.request, &place);
             // With one filter whoever reserved it wants it.
             let entry = match reserved && view.others.is_empty() {
                 true => None,
-                false => view.index.entry(&mut selection.unread, queue_id, offset),
+                false => view.request.known.entry(&mut selection.unread, &place),
             };
             let Some(entry) = entry else {
                 only_others = false;
@@ -638,7 +563,7 @@ impl Reservations {
     }
 
     fn select_new(&self, view: &View<'_>, selection: &mut Selection) {
-        let queues = &view.index.topic.queues;
+        let queues = &view.cursors.queues;
         let mut scanned = 0;
         for queue_id in self.queues(queues.len(), view.request) {
             let own = &self.queues[queue_id];
@@ -662,9 +587,11 @@ impl Reservations {
         selection: &mut Selection,
     ) {
         let request = view.request;
-        let (from, max) = (self.queues[queue_id].next, view.index.topic.queues[queue_id].max);
+        let queue = view.cursors.queues[queue_id];
+        let (from, max) = (self.queues[queue_id].next, queue.max);
         let id = queue_id as u32;
-        let mut room = Room::of(view.consumption, id, from, request.now_ms, request.filter_hash);
+        let room = |it: &Progress| Room::of(it, from, request.now_ms, request.filter_hash);
+        let mut room = view.state.of_queue(id, room).unwrap_or_default();
         if room.is_full() {
             metrics::counter!("raftmq_inflight_limit_reached_total").increment(1);
             return;
@@ -675,8 +602,11 @@ impl Reservations {
             wire::QueueCheckout { queue_id: id, from_offset: from, ..Default::default() };
         // Without one, all up to the end were taken out.
         part.next_offset = max;
-        let read = view.index.read_entries(id, from, self.ahead.get(&id).map(|(ahead, _)| ahead));
-        for (offset, entry) in view.index.new_entries(id, from..max, read) {
+        // In other queues messages may have been replaced or taken out since.
+        let ahead = self.ahead.get(&id).filter(|_| queue.is_whole);
+        let read = request.known.read_entries(id, from, ahead.map(|(ahead, _)| ahead));
+        for place in new_places(view.state, id, from..max, read) {
+            let Place { offset, entry, .. } = place;
             let is_enough = selection.is_full(request) || *scanned >= SCANNED_MAX || room.is_full();
             let Some(entry) = entry else {
                 if !is_waiting {
@@ -712,7 +642,7 @@ impl Reservations {
             }
             let message_group_hash = if request.fifo { entry.message_group_hash } else { 0 };
             let its_turn = !selection.blocked.contains(&(id, message_group_hash))
-                && view.is_its_turn(selection, id, offset, message_group_hash);
+                && view.is_its_turn(selection, &place);
             if its_turn && wanted == Wanted::Here {
                 room.handed_out += 1;
                 room.own += 1;
@@ -748,6 +678,17 @@ impl Reservations {
     }
 }
 
+/// What went to the same attempt before, whose answer got lost.
+fn select_reread(view: &View<'_>, positions: Vec<(u32, u64)>, selection: &mut Selection) {
+    for place in view.state.places(positions).filter(|place| place.status != Status::None) {
+        // All of them are read at once, also those whose turn has not come.
+        let entry = view.request.known.entry(&mut selection.unread, &place);
+        if let Some(entry) = entry.flatten().filter(|_| view.is_its_turn(selection, &place)) {
+            selection.add_reread(place.queue_id, place.offset, entry);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -757,10 +698,7 @@ mod tests {
 
     #[test]
     fn what_comes_back_all_the_time_does_not_hold_up_new_messages() {
-        let record = wire::TopicRecord::default().into();
-        let (queues, lite) = (vec![Queue::default()], state::LiteTopics::default());
-        let topic = Topic { record, queues, lite, moved_to: 0 };
-        let mut consumption = state::Consumption::default();
+        let mut cursors = Cursors { queues: vec![Default::default()], ..Cursors::default() };
         let checkout = |moved_ids| Reservation {
             queue_ids: vec![0],
             moved_ids,
@@ -769,13 +707,13 @@ mod tests {
         };
         let (new, again) = (checkout(vec![0]), checkout(Vec::new()));
         let mut reservations = Reservations::default();
-        reservations.settle(&topic, &consumption);
+        reservations.settle(&cursors);
         reservations.begin(&new);
         reservations.begin(&again);
-        consumption.queue(0).next_offset = 5;
+        cursors.queues[0].next_offset = 5;
         reservations.end(&new, false);
         assert!(reservations.queues[0].stale);
-        reservations.settle(&topic, &consumption);
+        reservations.settle(&cursors);
         assert_eq!((reservations.queues[0].next, reservations.queues[0].stale), (5, false));
         reservations.end(&again, false);
         assert!(!reservations.queues[0].stale, "it moved no cursor");
@@ -792,7 +730,7 @@ mod tests {
     }
 
     fn is_full(all: &Consumptions, now_ms: u64, filter_hash: u64) -> bool {
-        Room::of(all.get(&IDS).unwrap(), 0, 0, now_ms, filter_hash).is_full()
+        Room::of(&all.get(&IDS).unwrap().queues[&0], 0, now_ms, filter_hash).is_full()
     }
 
     #[test]

@@ -139,7 +139,12 @@ impl History {
             Command::DeadLetter(dead_letter) => self.dead_letter(dead_letter),
             Command::Renew(renew) => self.renew(renew),
             Command::ReleaseClient(release) => self.release_client(release),
-            Command::SetOffsets(reset) => self.reset_offset(reset),
+            Command::SetOffsets(it) => {
+                self.move_cursors((it.group_id, it.topic_id), &it.queues, false)
+            }
+            Command::CommitOffsets(it) => {
+                self.move_cursors((it.group_id, it.topic_id), &it.queues, true)
+            }
             // Cursors move over what is gone.
             Command::Trim(_) => self.tracks.values_mut().for_each(|track| track.cursor = None),
             _ => (),
@@ -198,7 +203,7 @@ impl History {
         let (time_ms, offset) = (self.time_ms, position.offset);
         let track = self.tracks.entry((at, checkout.group_id)).or_default();
         let mut happened = Vec::new();
-        let handover = Handover { command: checkout, nonce, time_ms };
+        let handover = Handover::new(checkout, nonce, time_ms);
         if part.dropped.contains(&offset)
             && track.delivery.as_ref().is_some_and(|it| it.is_free(time_ms))
         {
@@ -314,7 +319,8 @@ impl History {
             let delivery = track.delivery.as_ref();
             let record = delivery.and_then(|it| it.renew(receipt.nonce, Some(renew.visible_at_ms)));
             let Some(record) = record else { continue };
-            let (attempt, client_id) = (record.attempt, record.renew_client_id.clone());
+            let client_id = record.client_id().map(ToString::to_string).unwrap_or_default();
+            let attempt = record.attempt;
             track.delivery = Some(record.into());
             self.note_renewal(at, receipt.group_id, attempt, client_id, renew.visible_at_ms);
         }
@@ -369,21 +375,28 @@ impl History {
         }
     }
 
-    fn reset_offset(&mut self, reset: &wire::SetOffsets) {
+    fn move_cursors(
+        &mut self,
+        (group_id, topic_id): (u32, u32),
+        queues: &[wire::QueueOffset],
+        is_commit: bool,
+    ) {
         for (at, position) in self.positions.clone().into_iter().enumerate() {
-            if position.topic_id != reset.topic_id {
+            if position.topic_id != topic_id {
                 continue;
             }
-            for queue in reset.queues.iter().filter(|queue| queue.queue_id == position.queue_id) {
-                let track = self.tracks.entry((at, reset.group_id)).or_default();
+            for queue in queues.iter().filter(|queue| queue.queue_id == position.queue_id) {
+                let track = self.tracks.entry((at, group_id)).or_default();
                 let passed = track.cursor.is_some_and(|cursor| cursor > position.offset);
-                let goes_back = track.cursor.is_some_and(|cursor| cursor > queue.offset);
+                if is_commit && track.cursor.is_some_and(|cursor| cursor > queue.offset) {
+                    continue;
+                }
                 let is_out = track.delivery.as_ref().is_some_and(|it| !it.is_free(self.time_ms));
-                let stays = reset.is_commit && !goes_back && is_out;
+                let stays = is_commit && is_out;
                 let forgotten = !stays && track.delivery.take().is_some();
                 track.cursor = Some(queue.offset);
                 if forgotten || passed != (queue.offset > position.offset) {
-                    self.push(at, reset.group_id, |event| wire::HistoryEvent {
+                    self.push(at, group_id, |event| wire::HistoryEvent {
                         kind: Kind::OffsetReset.into(),
                         cursor: queue.offset,
                         ..event

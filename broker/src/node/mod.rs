@@ -37,6 +37,7 @@ use self::clients::Clients;
 use self::memory::Memory;
 use self::neighbours::Neighbours;
 use self::peers::Peers;
+use self::pulls::PulledCommits;
 use self::pulls::WaitingPulls;
 use self::rate::Rates;
 use self::room::Room;
@@ -69,6 +70,7 @@ pub(crate) struct Node {
     pub(crate) clients: Arc<Clients>,
     pub(crate) lanes: Arc<Lanes>,
     pub(crate) pulls: Arc<WaitingPulls>,
+    pub(crate) commits: Arc<PulledCommits>,
     pub(crate) rates: Arc<Rates>,
     pub(crate) traffic: Arc<Traffic>,
     pub(crate) counters: Arc<Counters>,

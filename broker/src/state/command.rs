@@ -86,6 +86,7 @@ pub enum Command {
     ReleaseClient(wire::ReleaseClient),
     Trim(wire::Trim),
     SetOffsets(wire::SetOffsets),
+    CommitOffsets(wire::CommitOffsets),
     Subscribe(wire::Subscribe),
     Unsubscribe(wire::Unsubscribe),
     Fire(wire::Fire),
@@ -311,6 +312,7 @@ pub fn encode(command: &Command) -> Encoded {
         Command::PutUser(message) => (29, message.encode_to_vec().into()),
         Command::DeleteUser(message) => (30, message.encode_to_vec().into()),
         Command::Drain(message) => (31, message.encode_to_vec().into()),
+        Command::CommitOffsets(message) => (32, message.encode_to_vec().into()),
         Command::NoteRemote(message) => (50, message.encode_to_vec().into()),
         Command::At(command, times) => {
             let Encoded { kind, body, .. } = encode(command);
@@ -333,6 +335,9 @@ fn changes(command: &Command) -> usize {
             });
             all.sum()
         }
+        Command::Renew(renew) => renew.receipts.len() + renew.abandoned.len(),
+        Command::SetOffsets(set) => set.queues.len(),
+        Command::CommitOffsets(commit) => commit.queues.len(),
         Command::Redrive(redrive) => redrive.messages.len(),
         Command::Discard(discard) => discard.messages.len(),
         Command::CreateLiteTopics(create) => create.names.len(),
@@ -517,6 +522,7 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
         29 => Command::PutUser(message(body)?),
         30 => Command::DeleteUser(message(body)?),
         31 => Command::Drain(message(body)?),
+        32 => Command::CommitOffsets(message(body)?),
         50 => Command::NoteRemote(message(body)?),
         other => {
             let text = format!(

@@ -18,14 +18,13 @@ use std::sync::Arc;
 use raftmq_proto::raftmq as wire;
 
 use super::delivery::Delivery;
+use super::delivery::Out;
 use super::lite::LiteConsumption;
 use super::lite::is_lite;
 
 /// How long before its time a delivery is renewed for a client that lives, so that nobody else gets the message
 /// in between.
 pub(crate) const RENEW_BEFORE_MS: u64 = 10_000;
-/// How long a living owner keeps a message without looking again.
-pub(crate) const RENEWAL_MS: u64 = 30_000;
 
 /// How many messages held behind others one trim of a queue removes at most, for each group: `apply` reads the key of
 /// each.
@@ -167,7 +166,7 @@ impl Progress {
         &self,
         message_group_hash: u64,
         offset: u64,
-    ) -> impl Iterator<Item = u64> + '_ {
+    ) -> impl DoubleEndedIterator<Item = u64> + '_ {
         let message_group =
             self.message_groups.get(&message_group_hash).filter(|_| message_group_hash != 0);
         message_group.into_iter().flat_map(move |offsets| offsets.range(..offset).copied())
@@ -313,21 +312,21 @@ impl Consumption {
         self.by_owner.keys().chain(self.lite.members().map(|(client_id, _)| client_id))
     }
 
-    fn schedule(&mut self, queue_id: u32, offset: u64, record: &wire::InflightRecord) {
-        let position = (record.visible_at_ms, queue_id, offset);
-        let positions = match is_owned(record) {
+    fn schedule(&mut self, queue_id: u32, offset: u64, out: &Out) {
+        let position = (out.visible_at_ms, queue_id, offset);
+        let positions = match out.is_owned() {
             true => &mut self.owned,
-            false => self.free.entry(counted(record)).or_default(),
+            false => self.free.entry(out.counted_attempts()).or_default(),
         };
         positions.insert(position);
     }
 
-    fn unschedule(&mut self, queue_id: u32, offset: u64, record: &wire::InflightRecord) {
-        let position = (record.visible_at_ms, queue_id, offset);
-        if is_owned(record) {
+    fn unschedule(&mut self, queue_id: u32, offset: u64, out: &Out) {
+        let position = (out.visible_at_ms, queue_id, offset);
+        if out.is_owned() {
             self.owned.remove(&position);
         } else {
-            remove_position(&mut self.free, &counted(record), position);
+            remove_position(&mut self.free, &out.counted_attempts(), position);
         }
     }
 
@@ -384,7 +383,7 @@ impl Consumption {
     }
 
     /// What was handed out of a lite topic: few messages.
-    fn out_of(&self, queue_id: u32) -> Vec<(u64, wire::InflightRecord)> {
+    fn out_of(&self, queue_id: u32) -> Vec<(u64, Out)> {
         let progress = self.lite.progress.get(&queue_id);
         let deliveries = progress.into_iter().flat_map(|it| &it.inflight);
         deliveries.filter_map(|(offset, it)| Some((*offset, it.out()?.clone()))).collect()
@@ -399,9 +398,8 @@ impl Consumption {
             if self.is_consumed(queue_id) {
                 self.schedule(queue_id, offset, record);
             }
-            if !record.renew_client_id.is_empty() {
-                let owner = record.renew_client_id.as_str().into();
-                self.by_owner.entry(owner).or_default().insert((queue_id, offset));
+            if let Some(owner) = record.client_id() {
+                self.by_owner.entry(owner.clone()).or_default().insert((queue_id, offset));
             }
             if record.attempt_hash != 0 {
                 self.attempts.entry(record.attempt_hash).or_default().insert((queue_id, offset));
@@ -444,7 +442,9 @@ impl Consumption {
             return;
         };
         self.unschedule(queue_id, offset, record);
-        remove_position(&mut self.by_owner, record.renew_client_id.as_str(), (queue_id, offset));
+        if let Some(owner) = record.client_id() {
+            remove_position(&mut self.by_owner, owner, (queue_id, offset));
+        }
         remove_position(&mut self.attempts, &record.attempt_hash, (queue_id, offset));
     }
 }
@@ -461,26 +461,6 @@ where
             index.remove(key);
         }
     }
-}
-
-/// Whether a delivery is kept for its client.
-pub(crate) fn is_owned(record: &wire::InflightRecord) -> bool {
-    !record.renew_client_id.is_empty() && !record.abandoned
-}
-
-/// Whether a delivery that is kept for its client was renewed: a leader knew that it had arrived.
-pub(crate) fn is_renewed(record: &wire::InflightRecord) -> bool {
-    record.visible_at_ms > record.delivered_ms + RENEWAL_MS
-}
-
-/// The attempts that count: a delivery that was suspended is never the last one.
-fn counted(record: &wire::InflightRecord) -> u32 {
-    if record.suspended { 0 } else { record.attempt }
-}
-
-/// Whether a delivery was the last one: the message is on its way to the dead letters.
-pub(crate) fn is_exhausted(record: &wire::InflightRecord, max_attempts: u32) -> bool {
-    counted(record) >= max_attempts
 }
 
 /// How far each group is in each topic, found by whatever an operation knows of it, so that none looks at all.
@@ -697,7 +677,7 @@ impl Consumptions {
     fn sweep_place(&mut self, ids: (u32, u32), queue_id: u32, offset: u64) {
         let Some(parts) = self.forgotten.get_mut(&(ids, queue_id)) else { return };
         let Some(delivery) = parts.iter_mut().find_map(|it| it.take(offset)) else { return };
-        let owner = delivery.out().map_or("", |record| &record.renew_client_id);
+        let owner = delivery.client_id().cloned();
         self.change(ids, (queue_id, offset), owner, |it| it.unlink(queue_id, offset, &delivery));
     }
 
@@ -736,8 +716,8 @@ impl Consumptions {
         delivery: Delivery,
     ) {
         self.sweep_place(ids, queue_id, offset);
-        let owner = delivery.out().map_or("", |record| &record.renew_client_id).to_owned();
-        self.change(ids, (queue_id, offset), &owner, |it| it.insert(queue_id, offset, delivery));
+        let owner = delivery.client_id().cloned();
+        self.change(ids, (queue_id, offset), owner, |it| it.insert(queue_id, offset, delivery));
     }
 
     /// Removes a delivery; see [`Consumption::remove`].
@@ -747,15 +727,17 @@ impl Consumptions {
         queue_id: u32,
         offset: u64,
     ) -> Option<(Delivery, Option<u64>)> {
-        self.change(ids, (queue_id, offset), "", |it| it.remove(queue_id, offset))?
+        self.change(ids, (queue_id, offset), None, |it| it.remove(queue_id, offset))?
     }
 
     pub(crate) fn subscribe_lite(&mut self, ids: (u32, u32), client_id: &str, queue_id: u32) {
-        self.change(ids, (queue_id, 0), client_id, |it| it.subscribe_lite(client_id, queue_id));
+        let client = Some(client_id.into());
+        self.change(ids, (queue_id, 0), client, |it| it.subscribe_lite(client_id, queue_id));
     }
 
     pub(crate) fn unsubscribe_lite(&mut self, ids: (u32, u32), client_id: &str, queue_id: u32) {
-        self.change(ids, (queue_id, 0), client_id, |it| it.unsubscribe_lite(client_id, queue_id));
+        let client = Some(client_id.into());
+        self.change(ids, (queue_id, 0), client, |it| it.unsubscribe_lite(client_id, queue_id));
     }
 
     /// Makes a change that concerns a delivery and a client, and keeps the indexes right.
@@ -763,13 +745,13 @@ impl Consumptions {
         &mut self,
         ids: (u32, u32),
         (queue_id, offset): (u32, u64),
-        client_id: &str,
+        client_id: Option<Arc<str>>,
         change: impl FnOnce(&mut Consumption) -> T,
     ) -> Option<T> {
         let consumption = self.by_topic.get_mut(&(ids.1, ids.0))?;
         let before_ms = consumption.next_work_ms();
-        let record = consumption.delivery(queue_id, offset).and_then(Delivery::out);
-        let owner = record.map_or("", |record| &record.renew_client_id).to_owned();
+        let owner = consumption.delivery(queue_id, offset).and_then(Delivery::client_id);
+        let owner = owner.filter(|owner| client_id.as_ref() != Some(owner)).cloned();
         let changed = change(consumption);
         let after_ms = consumption.next_work_ms();
         if before_ms != after_ms {
@@ -778,14 +760,11 @@ impl Consumptions {
             }
             self.by_work.extend(after_ms.into_iter().flatten().map(|time_ms| (time_ms, ids)));
         }
-        for client_id in [owner.as_str(), client_id] {
-            if client_id.is_empty() {
-                continue;
-            }
-            if consumption.knows(client_id) {
-                self.by_client.entry(client_id.into()).or_default().insert(ids);
+        for client_id in owner.into_iter().chain(client_id).filter(|it| !it.is_empty()) {
+            if consumption.knows(&client_id) {
+                self.by_client.entry(client_id).or_default().insert(ids);
             } else {
-                forget_client(&mut self.by_client, client_id, ids);
+                forget_client(&mut self.by_client, &client_id, ids);
             }
         }
         Some(changed)
@@ -812,7 +791,7 @@ mod tests {
     fn record(attempt: u32, message_group_hash: u64) -> wire::InflightRecord {
         wire::InflightRecord {
             attempt,
-            group_hash: message_group_hash,
+            message_group_hash,
             visible_at_ms: 10,
             ..Default::default()
         }

@@ -27,12 +27,10 @@ use super::Topic;
 const RECORDED_FROM: Duration = Duration::from_millis(1);
 /// After this time a reader with more to do releases the lock.
 const STEP: Duration = Duration::from_micros(500);
-/// A debug build reports readers that use more CPU time than this while they hold the lock. It is several times slower
-/// than a release build, where an apply of more than 10 ms counts as slow.
-const READ_MAX: Duration = Duration::from_millis(50);
-/// The same for writers. One entry may hold a thousand commands, and the code is not optimized: this finds work that grows
-/// with the state, while `raftmq_apply_seconds` of a release build shows the rest.
-const WRITE_MAX: Duration = Duration::from_secs(1);
+/// A debug build reports readers that use more CPU time than this while they hold the lock.
+const READ_MAX: Duration = Duration::from_millis(10);
+/// The same for writers. `apply` takes about 15 times as long without optimization: this is 10 ms in a release build.
+const WRITE_MAX: Duration = READ_MAX.saturating_mul(15);
 
 /// Readers in this process that held the lock for too long: where in the code, and their CPU time.
 #[cfg(test)]

@@ -186,8 +186,7 @@ impl View<'_> {
             let prefix = keys::key(table::BEHIND, &[ids.0, ids.1, *queue_id]);
             self.store.scan(&prefix, &keys::end_of(&prefix), |key, _| {
                 let message_group_hash = keys::u64_at(key, 13);
-                let record =
-                    wire::InflightRecord { group_hash: message_group_hash, ..Default::default() };
+                let record = wire::InflightRecord { message_group_hash, ..Default::default() };
                 view.inflight.push((keys::behind_at(key), record));
                 true
             });

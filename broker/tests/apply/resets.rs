@@ -57,7 +57,7 @@ fn what_was_out_is_forgotten_and_comes_as_if_for_the_first_time() {
 }
 
 #[test]
-fn a_commit_takes_no_message_from_its_consumer_unless_it_goes_back() {
+fn a_commit_takes_no_message_from_its_consumer_and_never_goes_back() {
     let out_count = |replica: &Replica| setup::progress(replica).inflight.len();
     let mut replica = setup::with(commands::group("g", 3));
     setup::send(&mut replica, 2, &["a", "b", "c", "d"]);
@@ -70,10 +70,10 @@ fn a_commit_takes_no_message_from_its_consumer_unless_it_goes_back() {
     setup::one(&mut replica, 2_000, commands::commit(4));
     assert_eq!(setup::progress(&replica).commit_offset, 4);
 
-    setup::one(&mut replica, 2_001, commands::commit(1));
+    setup::one(&mut replica, 2_001, commands::reset(1));
     setup::check_out(&mut replica, 2_002, commands::fresh(1, 4, &[1, 2, 3]));
     setup::one(&mut replica, 2_003, commands::commit(2));
-    assert_eq!((setup::progress(&replica).next_offset, out_count(&replica)), (2, 0));
+    assert_eq!((setup::progress(&replica).next_offset, out_count(&replica)), (4, 3));
 }
 
 #[test]

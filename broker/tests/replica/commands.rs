@@ -185,11 +185,11 @@ pub fn trim(before_log_index: u64) -> Command {
 /// Moves the cursor of group 1 in queue 0 of topic 1.
 pub fn reset(offset: u64) -> Command {
     let queues = vec![wire::QueueOffset { queue_id: 0, offset }];
-    Command::SetOffsets(wire::SetOffsets { group_id: 1, topic_id: 1, queues, is_commit: false })
+    Command::SetOffsets(wire::SetOffsets { group_id: 1, topic_id: 1, queues })
 }
 
 /// A member of group 1 says how far it is in queue 0 of topic 1.
 pub fn commit(offset: u64) -> Command {
     let queues = vec![wire::QueueOffset { queue_id: 0, offset }];
-    Command::SetOffsets(wire::SetOffsets { group_id: 1, topic_id: 1, queues, is_commit: true })
+    Command::CommitOffsets(wire::CommitOffsets { group_id: 1, topic_id: 1, queues })
 }

@@ -16,6 +16,7 @@ use super::table;
 use crate::state;
 use crate::state::Delivery;
 use crate::state::Handover;
+use crate::state::Out;
 use crate::state::Queue;
 
 impl Step<'_> {
@@ -28,7 +29,7 @@ impl Step<'_> {
             return Err(Rejection::GroupNotFound);
         }
         self.begin_consumption(state, ids, false);
-        let handover = Handover { command, nonce: self.nonce(), time_ms: self.time_ms };
+        let handover = &Handover::new(command, self.nonce(), self.time_ms);
         let mut granted = Vec::new();
         for part in &command.queues {
             let own = state.consumptions.get(&ids).and_then(|it| it.progress(part.queue_id));
@@ -99,7 +100,7 @@ impl Step<'_> {
     fn check_out_again(
         &mut self,
         state: &mut State,
-        handover: Handover<'_>,
+        handover: &Handover<'_>,
         part: &wire::QueueCheckout,
         granted: &mut Vec<Granted>,
     ) {
@@ -115,7 +116,7 @@ impl Step<'_> {
             });
             let Some(record) = record else { continue };
             // The one before it may have gone to somebody else since.
-            if self.is_its_turn(state, ids, part.queue_id, offset, record.group_hash) {
+            if self.is_its_turn(state, ids, part.queue_id, offset, record.message_group_hash) {
                 self.grant(state, ids, (part.queue_id, offset), record, granted);
             }
         }
@@ -126,7 +127,7 @@ impl Step<'_> {
     fn check_out_new(
         &mut self,
         state: &mut State,
-        handover: Handover<'_>,
+        handover: &Handover<'_>,
         part: &wire::QueueCheckout,
         granted: &mut Vec<Granted>,
     ) {
@@ -180,14 +181,14 @@ impl Step<'_> {
         state: &mut State,
         ids: (u32, u32),
         (queue_id, offset): (u32, u64),
-        record: wire::InflightRecord,
+        record: Out,
         granted: &mut Vec<Granted>,
     ) {
         let (attempt, nonce) = (record.attempt, record.nonce);
         granted.push(Granted { queue_id, offset, attempt, nonce });
         let before = state.consumption(ids).delivery(queue_id, offset);
         let was_held_back = before.is_some_and(Delivery::is_held_back);
-        let message_group_hash = record.group_hash;
+        let message_group_hash = record.message_group_hash;
         self.put_delivery(state, ids, queue_id, offset, record.into());
         if was_held_back {
             self.next_held_back(state, ids, (queue_id, offset), message_group_hash);

@@ -235,6 +235,7 @@ impl Step<'_> {
             Command::ReleaseClient(command) => self.release_client(state, &command),
             Command::Trim(command) => self.trim(state, &command),
             Command::SetOffsets(command) => self.set_offsets(state, &command),
+            Command::CommitOffsets(command) => self.commit_offsets(state, &command),
             Command::Subscribe(command) => self.subscribe(state, command),
             Command::Unsubscribe(command) => self.unsubscribe(state, command),
             Command::Fire(command) => Ok(self.fire(state, &command)),

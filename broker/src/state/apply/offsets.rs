@@ -12,29 +12,34 @@ use super::table;
 use crate::state;
 
 impl Step<'_> {
-    /// Moves cursors: a consumer commits how far it is, or an operator lets the group read again. What was out or
-    /// held back in these queues is forgotten: its receipts end, and what lies after a new cursor comes as if for
-    /// the first time. Only a commit that goes forward leaves it alone as long as members are working on some of it.
-    /// Other queues begin when the group receives from them.
+    /// Resets cursors. What was out or held back in these queues is forgotten: its receipts end, and what lies after a new
+    /// cursor comes as if for the first time. Other queues begin when the group receives from them.
     pub(super) fn set_offsets(&mut self, state: &mut State, command: &wire::SetOffsets) -> Outcome {
         let ids = (command.group_id, command.topic_id);
-        if !state.groups.contains_key(&ids.0) {
-            return Err(Rejection::GroupNotFound);
+        for (queue_id, offset) in within_queues(state, ids, &command.queues)? {
+            self.move_cursor(state, ids, queue_id, offset);
         }
-        if !state.topics.contains_key(&ids.1) {
-            return Err(Rejection::TopicNotFound);
-        }
-        for set in &command.queues {
-            let queue = state.topics.get(&ids.1).and_then(|topic| topic.queue(set.queue_id));
-            let Some(queue) = queue else { continue };
-            let offset = set.offset.clamp(queue.min, queue.max);
-            let progress = state.consumption(ids).queue(set.queue_id);
-            if command.is_commit && progress.next_offset <= offset && progress.is_out(self.time_ms)
-            {
+        Ok(CommandReply::Done)
+    }
+
+    /// Moves cursors forward. What is out or held back in a queue stays as long as members are working on some of it.
+    pub(super) fn commit_offsets(
+        &mut self,
+        state: &mut State,
+        command: &wire::CommitOffsets,
+    ) -> Outcome {
+        let ids = (command.group_id, command.topic_id);
+        for (queue_id, offset) in within_queues(state, ids, &command.queues)? {
+            let progress = state.consumption(ids).queue(queue_id);
+            if offset < progress.next_offset {
+                // A later commit has overtaken it.
+                continue;
+            }
+            if progress.is_out(self.time_ms) {
                 progress.next_offset = offset;
-                self.put_progress(state, ids, set.queue_id);
+                self.put_progress(state, ids, queue_id);
             } else {
-                self.move_cursor(state, ids, set.queue_id, offset);
+                self.move_cursor(state, ids, queue_id, offset);
             }
         }
         Ok(CommandReply::Done)
@@ -75,4 +80,19 @@ impl Step<'_> {
         }
         self.batch.put(&keys::key(table::PROGRESS, &[ids.0, ids.1, queue_id]), &value);
     }
+}
+
+/// Queue ids and offsets, of the queues that exist, each as near as its queue allows.
+fn within_queues(
+    state: &State,
+    (group_id, topic_id): (u32, u32),
+    offsets: &[wire::QueueOffset],
+) -> Result<Vec<(u32, u64)>, Rejection> {
+    state.groups.get(&group_id).ok_or(Rejection::GroupNotFound)?;
+    let topic = state.topics.get(&topic_id).ok_or(Rejection::TopicNotFound)?;
+    let within = offsets.iter().filter_map(|it| {
+        let queue = topic.queue(it.queue_id)?;
+        Some((it.queue_id, it.offset.clamp(queue.min, queue.max)))
+    });
+    Ok(within.collect())
 }

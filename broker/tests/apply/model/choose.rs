@@ -363,8 +363,10 @@ fn reset(start: &Model, _: &Model, dice: &mut Dice) -> Option<Command> {
             queues.push(wire::QueueOffset { queue_id, offset });
         }
     }
-    let is_commit = dice.chance(50);
-    Some(Command::SetOffsets(wire::SetOffsets { group_id, topic_id, queues, is_commit }))
+    Some(match dice.chance(50) {
+        true => Command::CommitOffsets(wire::CommitOffsets { group_id, topic_id, queues }),
+        false => Command::SetOffsets(wire::SetOffsets { group_id, topic_id, queues }),
+    })
 }
 
 /// A topic of dead letters, or sometimes another, and messages in it.

@@ -201,7 +201,8 @@ impl Model {
             Command::Trim(command) => {
                 Ok(self.trim(command.before_log_index, command.held_since_ms))
             }
-            Command::SetOffsets(command) => self.reset(&command),
+            Command::SetOffsets(it) => self.reset((it.group_id, it.topic_id), &it.queues, false),
+            Command::CommitOffsets(it) => self.reset((it.group_id, it.topic_id), &it.queues, true),
             Command::Subscribe(command) => self.subscribe(command),
             Command::Unsubscribe(command) => Ok(self.unsubscribe(command)),
             Command::Fire(command) => Ok(self.fire(&command)),
@@ -600,17 +601,24 @@ impl Model {
         Answer::Moved(count)
     }
 
-    fn reset(&mut self, command: &wire::SetOffsets) -> Result<Answer, &'static str> {
-        let ids = (command.group_id, command.topic_id);
+    fn reset(
+        &mut self,
+        ids: (u32, u32),
+        queues: &[wire::QueueOffset],
+        is_commit: bool,
+    ) -> Result<Answer, &'static str> {
         self.groups.get(&ids.0).ok_or("no group")?;
         self.topics.get(&ids.1).ok_or("no topic")?;
-        for reset in &command.queues {
+        for reset in queues {
             let queue = &self.topics[&ids.1].queues[reset.queue_id as usize];
             let cursor = reset.offset.clamp(queue.min, queue.max);
             let time_ms = self.time_ms;
             let progress = &mut self.consumption(ids).queues[reset.queue_id as usize];
             let is_out = progress.out.values().any(|out| out.visible_at_ms > time_ms);
-            if !command.is_commit || cursor < progress.cursor || !is_out {
+            if is_commit && progress.begun && cursor < progress.cursor {
+                continue;
+            }
+            if !is_commit || !is_out {
                 progress.out.clear();
             }
             (progress.begun, progress.cursor) = (true, cursor);

@@ -249,7 +249,7 @@ fn consumption_of_replica(
         delivery: delivery(record.nonce),
         delivered_ms: record.delivered_ms,
         owner: record.renew_client_id,
-        group: record.group_hash,
+        group: record.message_group_hash,
         attempt_hash: record.attempt_hash,
         changed_from: delivery(record.changed_from),
     };
