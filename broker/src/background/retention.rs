@@ -44,7 +44,7 @@ use crate::state::command::Carry;
 use crate::state::command::Command;
 
 /// Records that one command carries, and their bytes: what one entry may hold up others for.
-const CARRY_MAX: usize = 1000;
+const CARRY_MAX: usize = state::command::CHANGES_MAX;
 const CARRY_BYTES_MAX: usize = 1 << 20;
 /// Bytes that are carried before segments are deleted: until then they are twice on the disk.
 const CARRY_ROUND_BYTES_MAX: u64 = 256 << 20;

@@ -68,6 +68,11 @@ pub const COMMANDS_MAX: usize = 1024;
 /// Bytes for which each message, delivery or name counts that a command changes: to apply it takes as long as to write
 /// these, however small it is in the log.
 const CHANGE_BYTES: usize = 1024;
+/// Changes that the leader puts into one command where it can divide the work. Each takes up to 10 µs to apply, and all
+/// other requests wait.
+pub(crate) const CHANGES_MAX: usize = 500;
+/// What deleting a topic or consumer group counts for: it searches several tables.
+const DELETION_CHANGES: usize = 20;
 
 /// What the leader decided.
 #[derive(Clone, Debug, PartialEq)]
@@ -323,8 +328,7 @@ pub fn encode(command: &Command) -> Encoded {
     Encoded { kind, body, changes: changes(command) }
 }
 
-/// Messages, deliveries and names that a command changes, as far as it says so. What the leader proposes unasked counts
-/// for one: there is one of each kind at a time.
+/// Messages, deliveries and names that a command changes. A rare one for which only `apply` knows that fills an entry.
 fn changes(command: &Command) -> usize {
     match command {
         Command::Send(send) => send.messages.len(),
@@ -338,7 +342,13 @@ fn changes(command: &Command) -> usize {
         Command::Renew(renew) => renew.receipts.len() + renew.abandoned.len(),
         Command::SetOffsets(set) => set.queues.len(),
         Command::CommitOffsets(commit) => commit.queues.len(),
-        Command::Redrive(redrive) => redrive.messages.len(),
+        Command::Trim(_) | Command::ExpireLiteTopics(_) => CHANGES_MAX,
+        Command::UpdateTopic(update) if update.queue_count.is_some() => CHANGES_MAX,
+        Command::DeleteTopic(_) | Command::DeleteGroup(_) => DELETION_CHANGES,
+        Command::At(command, _) => changes(command),
+        Command::Carry(carry) => carry.records.len(),
+        // Out of one queue, and into another.
+        Command::Redrive(redrive) => 2 * redrive.messages.len(),
         Command::Discard(discard) => discard.messages.len(),
         Command::CreateLiteTopics(create) => create.names.len(),
         Command::SubscribeLite(subscribe) => subscribe.added.len() + subscribe.removed.len(),
@@ -655,6 +665,15 @@ mod tests {
             let start = message.record_offset as usize;
             assert_eq!(&entry[start..start + message.record.len()], record);
             assert_eq!(message.key_hashes, vec![8; message.queue_id as usize]);
+        }
+    }
+
+    #[test]
+    fn a_small_command_that_may_change_much_fills_an_entry() {
+        let update = wire::UpdateTopic { queue_count: Some(9), ..Default::default() };
+        let update = Command::At(Box::new(Command::UpdateTopic(update)), wire::Times::default());
+        for command in [update, Command::Trim(wire::Trim::default())] {
+            assert_eq!(encode(&command).changes, CHANGES_MAX);
         }
     }
 
