@@ -352,6 +352,7 @@ fn changes(command: &Command) -> usize {
         Command::Discard(discard) => discard.messages.len(),
         Command::CreateLiteTopics(create) => create.names.len(),
         Command::SubscribeLite(subscribe) => subscribe.added.len() + subscribe.removed.len(),
+        Command::Fire(fire) => fire.count as usize,
         Command::LockQueues(lock) => lock.queues.len(),
         _ => 1,
     }
