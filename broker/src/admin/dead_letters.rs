@@ -1,7 +1,7 @@
 //! Dead letters: which there are, back to where they came from, away for good.
 //!
-//! Redriving and purging go in pages, each a command of its own, so that an operator's call ends in
-//! time and the log is not filled at once. A page can be asked for again: what moved is not there any
+//! Redriving and purging go in pages, so that an operator's call ends in time and the log is not filled
+//! at once. A page may take several commands. It can be asked for again: what moved is not there any
 //! more.
 
 use std::collections::BTreeMap;
@@ -27,6 +27,7 @@ use crate::state::CommandReply;
 use crate::state::IndexEntry;
 use crate::state::Queue;
 use crate::state::Topic;
+use crate::state::command::CHANGES_MAX;
 use crate::state::command::Command;
 
 /// Messages looked at for one page.
@@ -93,9 +94,8 @@ pub(super) async fn redrive(
         Some(wire::Redriven { queue_id, offset, to_topic_id, to_queue_id })
     };
     let messages: Vec<_> = page.found.iter().filter_map(to).collect();
-    let count = messages.len();
-    page.carry_out(node, count, &request, || Command::Redrive(wire::Redrive { topic_id, messages }))
-        .await
+    let command = |messages| Command::Redrive(wire::Redrive { topic_id, messages });
+    page.carry_out(node, topic_id, &messages, &request, command).await
 }
 
 pub(super) async fn purge(
@@ -107,9 +107,8 @@ pub(super) async fn purge(
     let position =
         |found: &Found| wire::QueueOffset { queue_id: DEAD_LETTER_QUEUE, offset: found.offset };
     let messages: Vec<_> = page.found.iter().map(position).collect();
-    let count = messages.len();
-    page.carry_out(node, count, &request, || Command::Discard(wire::Discard { topic_id, messages }))
-        .await
+    let command = |messages| Command::Discard(wire::Discard { topic_id, messages });
+    page.carry_out(node, topic_id, &messages, &request, command).await
 }
 
 /// Dead-letter topics have one queue, so that one offset says how far an operator has come.
@@ -265,25 +264,63 @@ fn wanted(
 }
 
 impl Page {
-    /// Proposes what is to be done with `count` messages, unless it is only asked for.
-    async fn carry_out(
+    /// Proposes what is to be done with these messages of a topic, unless it is only asked for.
+    async fn carry_out<T: Clone>(
         &self,
         node: &Node,
-        count: usize,
+        topic_id: u32,
+        messages: &[T],
         request: &wire::DeadLettersRequest,
-        command: impl FnOnce() -> Command,
+        command: impl Fn(Vec<T>) -> Command,
     ) -> Result<wire::DeadLettersResponse, Status> {
-        let done_count = match count > 0 && !request.dry_run {
-            true => match change(node, &command()).await? {
-                CommandReply::Moved { count } => count,
-                other => panic!("moving dead letters was answered with {other:?}"),
-            },
-            false => count as u64,
-        };
+        // Each leaves its queue, may come into another, and is taken from every group that reads the dead letters.
+        let changes = 2 + node.state.read().consumptions.of_topic(topic_id).count();
+        let mut done_count: u64 = 0;
+        for part in messages.chunks((CHANGES_MAX / changes).max(1)) {
+            done_count += match request.dry_run {
+                true => part.len() as u64,
+                false => match change(node, &command(part.to_vec())).await? {
+                    CommandReply::Moved { count } => count,
+                    other => panic!("moving dead letters was answered with {other:?}"),
+                },
+            };
+        }
         Ok(wire::DeadLettersResponse {
             done_count,
             skipped_count: self.looked_at.saturating_sub(done_count),
             next_offset: self.next_offset,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::assemble_alone;
+    use crate::state::command::NewMessage;
+    use crate::state::command::Send;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_large_page_takes_several_entries() {
+        let (node, raft, _directory) = assemble_alone().await;
+        node.until_leading().await;
+        let topic = wire::CreateTopic { name: "t".to_owned(), ..Default::default() };
+        change(&node, &Command::CreateTopic(topic)).await.unwrap();
+        let message = |number: u32| {
+            let message_id = number.to_be_bytes().to_vec().into();
+            NewMessage { message_id, ..Default::default() }
+        };
+        let send = Send { topic_id: 1, messages: (0..600).map(message).collect() };
+        change(&node, &Command::Send(send)).await.unwrap();
+        let applied = || node.raft.applied().position.unwrap().index;
+        let before = applied();
+        let page = Page { found: Vec::new(), looked_at: 600, next_offset: None };
+        let all = Vec::from_iter((0..600).map(|offset| wire::QueueOffset { queue_id: 0, offset }));
+        let request = wire::DeadLettersRequest::default();
+        let command = |messages| Command::Discard(wire::Discard { topic_id: 1, messages });
+        let answer = page.carry_out(&node, 1, &all, &request, command).await.unwrap();
+        assert_eq!(answer.done_count, 600);
+        assert!(applied() - before >= 3);
+        raft.shutdown().await;
     }
 }
