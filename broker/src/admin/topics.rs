@@ -127,7 +127,7 @@ pub(super) async fn update(
     let command = Command::UpdateTopic(update);
     loop {
         match define(node, &command).await? {
-            // Very many groups consume it: the next command adds more.
+            // One command adds a limited number: the next one adds more.
             CommandReply::Topic(topic) if queue_count.is_some_and(|it| topic.queue_count < it) => {}
             CommandReply::Topic(topic) => {
                 let state = node.state.read();

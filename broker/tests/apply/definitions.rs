@@ -93,3 +93,26 @@ fn a_topic_moves_when_everything_in_it_is_consumed() {
     setup::one(&mut replica, 19, drain(0));
     assert!(!is_refused(&mut replica, 20));
 }
+
+#[test]
+fn queues_are_added_in_steps_and_the_change_is_noted_with_the_last_one() {
+    let mut replica = Replica::new();
+    setup::one(&mut replica, 100, now(commands::topic("t", 1)));
+    for group_id in 1..=100 {
+        let begin = wire::Checkout { group_id, topic_id: 1, ..Default::default() };
+        let group = commands::group(&format!("g-{group_id}"), 1);
+        replica.apply(100, &[group, Command::Checkout(begin)]);
+    }
+    let mut queues_after = |queue_count: u32, changed_ms: u64| {
+        let (name, queue_count) = ("t".to_owned(), Some(queue_count));
+        let update = wire::UpdateTopic { name, queue_count, ..Default::default() };
+        match setup::one(&mut replica, 300, at(Command::UpdateTopic(update), 0, changed_ms, 0)) {
+            CommandReply::Topic(topic) => Some(topic.queue_count),
+            _ => None,
+        }
+    };
+    assert_eq!(queues_after(8, 200), Some(6));
+    assert_eq!(queues_after(1, 150), Some(6));
+    assert_eq!(queues_after(8, 200), Some(8));
+    assert_eq!(queues_after(1, 150), None, "it is older");
+}

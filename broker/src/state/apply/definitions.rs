@@ -68,8 +68,15 @@ impl Step<'_> {
             }
             (Change::Put, false) => wire::Times { created_ms, changed_ms, ..known },
         };
+        let queue_count = match &command {
+            Command::UpdateTopic(update) if !is_from_here => update.queue_count.unwrap_or(0),
+            _ => 0,
+        };
         let reply = self.carry_out(state, command)?;
-        self.put_times(state, key, times);
+        // Until it has all queues it differs from that of the other group, so that a new leader adds the rest.
+        if !matches!(&reply, CommandReply::Topic(topic) if topic.queue_count < queue_count) {
+            self.put_times(state, key, times);
+        }
         Ok(reply)
     }
 

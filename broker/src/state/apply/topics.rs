@@ -17,7 +17,7 @@ use super::table;
 use crate::state::Queue;
 
 /// Cursors of groups that one command adds with new queues: what one entry may hold up others for.
-const CURSORS_ADDED_MAX: usize = 10_000;
+const CURSORS_ADDED_MAX: usize = 500;
 
 impl Step<'_> {
     pub(super) fn create_topic(
@@ -75,7 +75,7 @@ impl Step<'_> {
         Ok(CommandReply::Topic(record))
     }
 
-    /// Adds queues until there are `count`, or some of them when very many groups consume the topic. Message groups stay
+    /// Adds queues until there are `count`, or some of them when that takes many cursors. Message groups stay
     /// in the queues that there were.
     fn add_queues(&mut self, state: &mut State, topic_id: u32, count: u32) {
         // Whatever their start is, they read the new queues from the first message on.
