@@ -29,13 +29,12 @@ use crate::node::notices::Recipient;
 use crate::state;
 use crate::state::CommandReply;
 use crate::state::Rejection;
+use crate::state::command::CHANGES_MAX;
 use crate::state::command::Command;
 
-/// Lite topics that one command forgets, and such commands of one look.
-const EXPIRED_MAX: usize = 1000;
-const EXPIRE_COMMANDS_MAX: usize = 10;
-/// Lookups of `apply` for one such command: one for each lite topic in each group that consumes from its parent.
-const EXPIRED_LOOKS_MAX: usize = 5000;
+/// Lite topics of one parent that one look forgets, and the commands that it may take for that.
+const EXPIRED_MAX: usize = 10_000;
+const EXPIRE_COMMANDS_MAX: usize = 100;
 /// Bytes of names in a call. What names more takes room on the disks as messages do: the reserve is for small commands.
 const NAMES_BYTES_MAX: usize = 64 << 10;
 /// Clients whose subscriptions one look takes away.
@@ -57,15 +56,22 @@ pub(crate) async fn queue_ids(
         return Ok(BTreeMap::new());
     }
     loop {
-        let (known, new) = known(node, topic_id, names);
+        let (known, mut new) = known(node, topic_id, names);
         if new.is_empty() {
             return Ok(known);
         }
+        check_topic_quota(node, topic_id, new.len())?;
+        new.truncate(CHANGES_MAX);
         let command = Command::CreateLiteTopics(wire::CreateLiteTopics { topic_id, names: new });
         if let CommandReply::Rejected(rejection) = node.proposer.propose(&command).await? {
             return Err(rejection.into());
         }
     }
+}
+
+/// Refuses new lite topics before the first of several commands has made some of them.
+fn check_topic_quota(node: &Node, topic_id: u32, new: usize) -> Result<(), Rejection> {
+    node.state.read().topics.get(&topic_id).map_or(Ok(()), |topic| topic.check_lite_quota(new))
 }
 
 fn known(
@@ -298,8 +304,9 @@ fn idle(node: &Node) -> Vec<(u32, Vec<u32>)> {
     let parents = node.state.in_topics(|topic| topic.is_lite().then_some(topic.record.id));
     let mut idle = Vec::new();
     for topic_id in parents {
-        let groups = node.state.read().consumptions.of_topic(topic_id).count().max(1);
-        let count = (EXPIRED_LOOKS_MAX / groups).clamp(1, EXPIRED_MAX);
+        // Each goes, and so does the cursor of every group in it.
+        let changes = 1 + node.state.read().consumptions.of_topic(topic_id).count();
+        let count = (CHANGES_MAX / changes).max(1);
         let queue_ids = idle_of(node, topic_id);
         let parts = queue_ids.chunks(count).take(EXPIRE_COMMANDS_MAX);
         idle.extend(parts.map(|part| (topic_id, part.to_vec())));
@@ -317,8 +324,46 @@ fn idle_of(node: &Node, topic_id: u32) -> Vec<u32> {
             idle.extend(state.is_idle_lite(topic, queue_id, now_ms).then_some(queue_id));
             from = queue_id.saturating_add(1);
         });
-        if is_all || idle.len() >= EXPIRED_MAX * EXPIRE_COMMANDS_MAX {
+        if is_all || idle.len() >= EXPIRED_MAX {
             return idle;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmq_proto::raftmq::MessageType;
+
+    use super::*;
+    use crate::broker::assemble_alone;
+
+    /// Creates topic `t` (1), which has at most 1,000 lite topics and forgets idle ones at once.
+    async fn create_parent(node: &Node) {
+        node.until_leading().await;
+        let topic = wire::CreateTopic {
+            name: "t".to_owned(),
+            message_types: vec![MessageType::Lite.into()],
+            lite_topics_max: 1000,
+            lite_expiration_ms: 1,
+            ..Default::default()
+        };
+        node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
+    }
+
+    fn named(numbers: std::ops::Range<u32>) -> BTreeSet<String> {
+        numbers.map(|number| number.to_string()).collect()
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn many_are_made_and_forgotten_in_parts() {
+        let (node, raft, _directory) = assemble_alone().await;
+        create_parent(&node).await;
+        assert!(queue_ids(&node, 1, &named(0..1001)).await.is_err());
+        assert_eq!(node.state.read().topics[&1].lite.len(), 0);
+        let made = queue_ids(&node, 1, &named(0..600)).await;
+        assert!(made.is_ok_and(|ids| ids.len() == 600));
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        assert_eq!(Vec::from_iter(idle(&node).iter().map(|(_, ids)| ids.len())), [500, 100]);
+        raft.shutdown().await;
     }
 }

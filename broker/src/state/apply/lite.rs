@@ -26,7 +26,7 @@ impl Step<'_> {
     ) -> Outcome {
         let topic = lite_parent(state, command.topic_id)?;
         let new = new_names(topic, &command.names);
-        check_topic_quota(topic, new.len())?;
+        topic.check_lite_quota(new.len())?;
         self.add_lite(state, command.topic_id, &new);
         Ok(CommandReply::Done)
     }
@@ -60,7 +60,7 @@ impl Step<'_> {
         if count > quota as usize && count > before.len() {
             return Err(Rejection::TooManyLiteSubscriptions { count, quota });
         }
-        check_topic_quota(topic, new.len())?;
+        topic.check_lite_quota(new.len())?;
         self.add_lite(state, ids.1, &new);
         for queue_id in removed {
             self.unsubscribe_lite(state, ids, &command.client_id, queue_id);
@@ -251,10 +251,13 @@ fn new_names<'a>(topic: &Topic, names: &'a [String]) -> BTreeSet<&'a String> {
     names.iter().filter(|name| topic.lite.id(name).is_none()).collect()
 }
 
-fn check_topic_quota(topic: &Topic, new: usize) -> Result<(), Rejection> {
-    let quota = state::lite_topics_max(&topic.record);
-    match new > 0 && topic.lite.len() + new > quota as usize {
-        true => Err(Rejection::TooManyLiteTopics { topic: topic.record.name.clone(), quota }),
-        false => Ok(()),
+impl Topic {
+    /// Refuses so many new lite topics if it would have more than it may.
+    pub(crate) fn check_lite_quota(&self, new: usize) -> Result<(), Rejection> {
+        let quota = state::lite_topics_max(&self.record);
+        match new > 0 && self.lite.len() + new > quota as usize {
+            true => Err(Rejection::TooManyLiteTopics { topic: self.record.name.clone(), quota }),
+            false => Ok(()),
+        }
     }
 }
