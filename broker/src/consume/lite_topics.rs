@@ -1,9 +1,9 @@
 //! Lite topics: made when somebody names them, subscribed to, forgotten when idle.
 //!
 //! Subscriptions are replicated, so that a new leader knows at once who wants what; clients say all of
-//! theirs again every 30 s, which changes nothing and is not written.
+//! theirs again every 30 s. Only the difference is written, a large one in several commands.
 //!
-//! Not here: who is handed what (`lite`), quotas (`state::apply`).
+//! Not here: who is handed what (`lite`), the last word on quotas (`state::apply`).
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -29,13 +29,16 @@ use crate::node::notices::Recipient;
 use crate::state;
 use crate::state::CommandReply;
 use crate::state::Rejection;
+use crate::state::State;
 use crate::state::command::CHANGES_MAX;
 use crate::state::command::Command;
 
 /// Lite topics of one parent that one look forgets, and the commands that it may take for that.
 const EXPIRED_MAX: usize = 10_000;
 const EXPIRE_COMMANDS_MAX: usize = 100;
-/// Bytes of names in a call. What names more takes room on the disks as messages do: the reserve is for small commands.
+/// Subscriptions that one command adds, and that it removes.
+const NAMES_MAX: usize = CHANGES_MAX / 2;
+/// Bytes of the names that a call adds. What adds more takes room on the disks as messages do: the reserve is for small commands.
 const NAMES_BYTES_MAX: usize = 64 << 10;
 /// Clients whose subscriptions one look takes away.
 const GONE_MAX: usize = 256;
@@ -143,107 +146,126 @@ impl Call for SubscribeLite {
     }
 
     async fn carry_out(&self, node: &Node, caller: &Caller) -> Result<(), Failure> {
-        let Some((group_id, topic_id)) = changed(node, self, &caller.client_id)? else {
-            return Ok(());
-        };
-        check_quota(node, self, (group_id, topic_id), &caller.client_id)?;
-        let bytes: usize = self.added.iter().chain(&self.removed).map(String::len).sum();
+        let whole = difference(node, self, &caller.client_id)?;
+        let bytes: usize = whole.added.iter().map(String::len).sum();
         let _room = (bytes > NAMES_BYTES_MAX).then(|| node.room.take(&[bytes])).transpose()?;
-        let command = Command::SubscribeLite(wire::SubscribeLite {
-            group_id,
-            topic_id,
-            client_id: caller.client_id.clone(),
-            complete: self.complete,
-            added: self.added.clone(),
-            removed: self.removed.clone(),
-            start: self.start.map(Into::into),
-        });
-        match node.proposer.propose(&command).await? {
-            CommandReply::SubscribedLite { displaced } => {
-                raftmq_env::task::spawn(tell_displaced(node.clone(), displaced));
-                Ok(())
+        for command in parts(&whole) {
+            match node.proposer.propose(&command).await? {
+                CommandReply::SubscribedLite { displaced } => {
+                    raftmq_env::task::spawn(tell_displaced(node.clone(), displaced));
+                }
+                CommandReply::Rejected(rejection) => {
+                    return Err(Failure::Refused(match rejection {
+                        Rejection::TopicNotFound => Refusal::TopicNotFound(self.topic.clone()),
+                        Rejection::GroupNotFound => Refusal::GroupNotFound(self.group.clone()),
+                        other => other.into(),
+                    }));
+                }
+                other => panic!("a subscription to lite topics was answered with {other:?}"),
             }
-            CommandReply::Rejected(rejection) => Err(Failure::Refused(match rejection {
-                Rejection::TopicNotFound => Refusal::TopicNotFound(self.topic.clone()),
-                Rejection::GroupNotFound => Refusal::GroupNotFound(self.group.clone()),
-                other => other.into(),
-            })),
-            other => panic!("a subscription to lite topics was answered with {other:?}"),
         }
+        Ok(())
     }
 }
 
-/// Ids of group and topic, unless everything is as the client says already. The state is unlocked between steps, since
+/// What has to be added and removed so that everything is as the client says. The state is unlocked between steps, since
 /// the client may name very many; if something changes meanwhile, it says all of them again soon.
-fn changed(
+///
+/// # Errors
+/// Also when all of it is over a quota: `apply` sees one part at a time.
+fn difference(
     node: &Node,
     wanted: &SubscribeLite,
     client_id: &str,
-) -> Result<Option<(u32, u32)>, Refusal> {
-    let (mut added, mut removed, mut kept) = (wanted.added.iter(), wanted.removed.iter(), 0);
-    'steps: loop {
+) -> Result<wire::SubscribeLite, Refusal> {
+    let (ids, is_exclusive, quota, before) = {
         let state = node.state.read();
         let (topic, group) = (&wanted.topic, &wanted.group);
         let topic = state.topic(topic).ok_or_else(|| Refusal::TopicNotFound(topic.clone()))?;
         let group = state.group(group).ok_or_else(|| Refusal::GroupNotFound(group.clone()))?;
-        let ids = (group.id, topic.record.id);
         if !topic.is_lite() {
             return Err(Rejection::NotLite(wanted.topic.clone()).into());
         }
-        let consumption = state.consumptions.get(&ids);
-        let own = consumption.and_then(|it| it.lite.of_client(client_id));
-        let has = |queue_id: u32| own.is_some_and(|own| own.contains(&queue_id));
-        let of_another = |queue_id: u32| {
-            let mut others = consumption.into_iter().flat_map(|it| it.lite.subscribers(queue_id));
-            others.next().is_some()
+        let ids = (group.id, topic.record.id);
+        let before = own(&state, ids, client_id).map_or(0, BTreeSet::len);
+        (ids, group.lite_exclusive, state::lite_subscriptions_max(group), before)
+    };
+    let id_of = |state: &State, name: &str| state.topics.get(&ids.1)?.lite.id(name);
+    let has = |state: &State, queue_id: u32| {
+        own(state, ids, client_id).is_some_and(|own| own.contains(&queue_id))
+    };
+    let mut unwanted = BTreeSet::from_iter(match wanted.complete {
+        true => all_own(node, ids, client_id),
+        false => node.state.find_all(&wanted.removed, |state, name| {
+            id_of(state, name).filter(|queue_id| has(state, *queue_id))
+        }),
+    });
+    let mut new = BTreeSet::new();
+    let added = node.state.find_all(&wanted.added, |state, name| {
+        let Some(queue_id) = id_of(state, name) else {
+            new.insert(name.clone());
+            return None;
         };
-        for name in added.by_ref() {
-            match topic.lite.id(name) {
-                Some(queue_id) if has(queue_id) => kept += 1,
-                // Its client has not heard yet that another one took it.
-                Some(queue_id)
-                    if group.lite_exclusive && wanted.complete && of_another(queue_id) => {}
-                _ => return Ok(Some(ids)),
-            }
-            if state.is_enough() {
-                continue 'steps;
-            }
-        }
-        for name in removed.by_ref() {
-            if topic.lite.id(name).is_some_and(has) {
-                return Ok(Some(ids));
-            }
-            if state.is_enough() {
-                continue 'steps;
-            }
-        }
-        let fewer = wanted.complete && kept < own.map_or(0, BTreeSet::len);
-        return Ok(fewer.then_some(ids));
+        unwanted.remove(&queue_id);
+        // Its client has not heard yet that another one took it.
+        let is_taken = is_exclusive
+            && wanted.complete
+            && state
+                .consumptions
+                .get(&ids)
+                .is_some_and(|it| it.lite.subscriber_count(queue_id) > 0);
+        (!is_taken && !has(state, queue_id)).then(|| name.clone())
+    });
+    let new_count = new.len();
+    let added = BTreeSet::from_iter(added.into_iter().chain(new));
+    let count = (before + added.len()).saturating_sub(unwanted.len());
+    if count > before.max(quota as usize) {
+        return Err(Rejection::TooManyLiteSubscriptions { count, quota }.into());
     }
+    check_topic_quota(node, ids.1, new_count)?;
+    Ok(wire::SubscribeLite {
+        added: Vec::from_iter(added),
+        start: wanted.start.map(Into::into),
+        ..removal(node, ids, client_id, &Vec::from_iter(unwanted))
+    })
 }
 
-/// Refuses what `apply` would reject, as far as the number of names says so: they need not be written for that.
-fn check_quota(
+/// Queue ids of the lite topics to which a client subscribes.
+fn own<'a>(state: &'a State, ids: (u32, u32), client_id: &str) -> Option<&'a BTreeSet<u32>> {
+    state.consumptions.get(&ids)?.lite.of_client(client_id)
+}
+
+/// A copy of them.
+fn all_own(node: &Node, ids: (u32, u32), client_id: &str) -> Vec<u32> {
+    let state = node.state.read();
+    own(&state, ids, client_id).into_iter().flatten().copied().collect()
+}
+
+/// What ends the subscriptions of a client to these lite topics.
+fn removal(
     node: &Node,
-    wanted: &SubscribeLite,
     ids: (u32, u32),
     client_id: &str,
-) -> Result<(), Rejection> {
-    let (quota, own) = {
-        let state = node.state.read();
-        let group = state.groups.get(&ids.0).ok_or(Rejection::GroupNotFound)?;
-        let own = state.consumptions.get(&ids).and_then(|it| it.lite.of_client(client_id));
-        (state::lite_subscriptions_max(group), own.map_or(0, BTreeSet::len))
-    };
-    let allowed = own.max(quota as usize);
-    if wanted.added.len() <= allowed {
-        return Ok(());
-    }
-    let count = BTreeSet::from_iter(&wanted.added).len();
-    match count > allowed {
-        true => Err(Rejection::TooManyLiteSubscriptions { count, quota }),
-        false => Ok(()),
-    }
+    queue_ids: &[u32],
+) -> wire::SubscribeLite {
+    let (group_id, topic_id) = ids;
+    let removed = node.state.find_all(queue_ids, |state, queue_id| {
+        Some(state.topics.get(&topic_id)?.lite.get(*queue_id)?.name.to_string())
+    });
+    let client_id = client_id.to_owned();
+    wire::SubscribeLite { group_id, topic_id, client_id, removed, ..Default::default() }
+}
+
+/// The commands for it. Each both adds and removes, so that a client that replaces some stays within its quota.
+fn parts(whole: &wire::SubscribeLite) -> Vec<Command> {
+    let (mut added, mut removed) = (whole.added.chunks(NAMES_MAX), whole.removed.chunks(NAMES_MAX));
+    let parts = (0..added.len().max(removed.len())).map(|_| wire::SubscribeLite {
+        client_id: whole.client_id.clone(),
+        added: added.next().unwrap_or_default().to_vec(),
+        removed: removed.next().unwrap_or_default().to_vec(),
+        ..*whole
+    });
+    parts.map(Command::SubscribeLite).collect()
 }
 
 /// Tells clients that a lite topic is another one's now, so that they do not ask for it again.
@@ -258,15 +280,15 @@ async fn tell_displaced(node: Node, displaced: Vec<(Arc<str>, String)>) {
 pub(crate) async fn sweep(node: &Node, leading_for: Duration) {
     if leading_for > LEADING_FOR {
         for (ids, client_id) in node.reading(gone).await.unwrap_or_default() {
-            let command = Command::SubscribeLite(wire::SubscribeLite {
-                group_id: ids.0,
-                topic_id: ids.1,
-                client_id,
-                complete: true,
-                ..Default::default()
-            });
-            // Otherwise the next sweep does it.
-            let _ = node.proposer.propose(&command).await;
+            let whole = removal(node, ids, &client_id, &all_own(node, ids, &client_id));
+            for command in parts(&whole) {
+                // It may have come back. After an error the next sweep does it.
+                if node.clients.is_alive(&client_id)
+                    || node.proposer.propose(&command).await.is_err()
+                {
+                    break;
+                }
+            }
         }
     }
     for (topic_id, queue_ids) in node.reading(idle).await.unwrap_or_default() {
@@ -364,6 +386,38 @@ mod tests {
         assert!(made.is_ok_and(|ids| ids.len() == 600));
         tokio::time::sleep(Duration::from_millis(10)).await;
         assert_eq!(Vec::from_iter(idle(&node).iter().map(|(_, ids)| ids.len())), [500, 100]);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn subscriptions_change_in_parts_and_not_at_all_over_a_quota() {
+        let (node, raft, _directory) = assemble_alone().await;
+        create_parent(&node).await;
+        let (name, lite_subscriptions_max) = ("g".to_owned(), 600);
+        let group = wire::CreateGroup { name, lite_subscriptions_max, ..Default::default() };
+        node.proposer.propose(&Command::CreateGroup(group)).await.unwrap();
+        let commands = |numbers: std::ops::Range<u32>| {
+            let wanted = SubscribeLite {
+                group: "g".to_owned(),
+                topic: "t".to_owned(),
+                complete: true,
+                added: Vec::from_iter(named(numbers)),
+                removed: Vec::new(),
+                start: None,
+            };
+            difference(&node, &wanted, "c").ok().map(|whole| parts(&whole))
+        };
+        for (numbers, command_count) in [(0..600, 3), (0..600, 0), (300..900, 2), (0..0, 3)] {
+            let commands = commands(numbers.clone()).unwrap();
+            assert_eq!(commands.len(), command_count);
+            for command in commands {
+                node.proposer.propose(&command).await.unwrap();
+            }
+            let left = removal(&node, (1, 1), "c", &all_own(&node, (1, 1), "c")).removed;
+            assert_eq!(BTreeSet::from_iter(left), named(numbers));
+        }
+        assert!(commands(0..601).is_none(), "too many for the client");
+        assert!(commands(600..1001).is_none(), "too many for the topic");
         raft.shutdown().await;
     }
 }
