@@ -37,14 +37,16 @@ use crate::log::clock::now_ms;
 use crate::node::Node;
 use crate::state;
 use crate::state::CommandReply;
+use crate::state::Look;
 use crate::state::Progress;
 use crate::state::TrimWork;
+use crate::state::command::CHANGES_MAX;
 use crate::state::command::Carried;
 use crate::state::command::Carry;
 use crate::state::command::Command;
 
 /// Records that one command carries, and their bytes: what one entry may hold up others for.
-const CARRY_MAX: usize = state::command::CHANGES_MAX;
+const CARRY_MAX: usize = CHANGES_MAX;
 const CARRY_BYTES_MAX: usize = 1 << 20;
 /// Bytes that are carried before segments are deleted: until then they are twice on the disk.
 const CARRY_ROUND_BYTES_MAX: u64 = 256 << 20;
@@ -57,6 +59,8 @@ const URGENT_INTERVAL: Duration = Duration::from_secs(1);
 /// A message whose consumer failed is taken again within this time by a group that still has members.
 const TAKEN_AGAIN_WITHIN: Duration = Duration::from_secs(30);
 
+/// What trimming a queue counts for, besides the cursors in it: it is searched, and up to 64 keys are deleted.
+const QUEUE_CHANGES: usize = 10;
 /// Queues that one thread reads before a trim.
 const READ_TOGETHER: usize = 8;
 /// Trims of one round for topics that keep their messages for a shorter time.
@@ -128,6 +132,9 @@ async fn decide(node: &Node, waiting: &mut Waiting) -> bool {
     }
     if before_log_index > node.state.read().trimmed_before {
         tracing::info!(before_log_index, "retention deletes older messages");
+        if node.raft.feature_level() >= 1 {
+            trim_queues(node, before_log_index, held_since_ms).await;
+        }
         trim_before(node, before_log_index, trim).await;
     }
     for _ in 0..EXPIRING_TRIMS_MAX {
@@ -141,11 +148,51 @@ async fn decide(node: &Node, waiting: &mut Waiting) -> bool {
     goes_on
 }
 
+/// Proposes for a few queues at a time that everything goes that came into them before this log index. That leaves next to
+/// nothing for [`trim_before`], which cannot divide what one entry stored to many queues.
+async fn trim_queues(node: &Node, before_log_index: u64, held_since_ms: u64) {
+    let mut last = (0, 0, 0);
+    loop {
+        let queues = next_queues(node, before_log_index, &mut last);
+        if queues.is_empty() {
+            return;
+        }
+        let looks = state::looks_at(&node.state.read(), &queues);
+        read_ahead(node, before_log_index, &looks).await;
+        let command =
+            Command::TrimQueues(wire::TrimQueues { before_log_index, held_since_ms, queues });
+        loop {
+            match node.proposer.propose(&command).await {
+                // One command removes a limited number of deliveries: the next one continues.
+                Ok(CommandReply::Moved { .. }) => (),
+                Ok(_) => break,
+                Err(_) => return,
+            }
+        }
+    }
+}
+
+/// Queues after `last` with messages from before this log index: as many as one command trims, and at least one. Moves `last` on.
+fn next_queues(node: &Node, before: u64, last: &mut (u64, u32, u32)) -> Vec<wire::QueueId> {
+    let state = node.state.read();
+    let (mut queues, mut changes) = (Vec::new(), 0);
+    for (index, topic_id, queue_id) in state.older_than(before, *last) {
+        changes += QUEUE_CHANGES + state.consumptions.of_topic(topic_id).take(CHANGES_MAX).count();
+        if changes > CHANGES_MAX && !queues.is_empty() {
+            break;
+        }
+        queues.push(wire::QueueId { topic_id, queue_id });
+        *last = (index, topic_id, queue_id);
+    }
+    queues
+}
+
 /// Proposes that everything goes that came into its queue before this log index, in steps.
 async fn trim_before(node: &Node, before_log_index: u64, trim: impl Fn(u64) -> wire::Trim) {
     loop {
         let step = next_cut(node, before_log_index);
-        read_ahead(node, step).await;
+        let looks = state::looks_by_index(&node.state.read(), step);
+        read_ahead(node, step, &looks).await;
         match node.proposer.propose(&Command::Trim(trim(step))).await {
             // One command removes a limited number of deliveries and moved index entries: the next one continues.
             Ok(CommandReply::Moved { .. }) => continue,
@@ -163,8 +210,7 @@ async fn trim_before(node: &Node, before_log_index: u64, trim: impl Fn(u64) -> w
 }
 
 /// Brings what a trim reads into memory. Everybody waits while it is applied, and the disk may be slow.
-async fn read_ahead(node: &Node, before: u64) {
-    let looks = state::looks_by_index(&node.state.read(), before);
+async fn read_ahead(node: &Node, before: u64, looks: &[Look]) {
     let parts = looks.chunks(READ_TOGETHER).map(|part| {
         let part = part.to_vec();
         node.raft.look_up(move |store| state::read_ahead(store, before, &part))
@@ -548,6 +594,27 @@ mod tests {
         let before = applied();
         decide(&node, &mut Waiting::default()).await;
         assert_eq!(applied() - before, 1);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn what_one_entry_stored_to_many_queues_goes_in_parts() {
+        let (node, raft, _directory) = assemble_alone_with(|_| ()).await;
+        node.until_leading().await;
+        let (name, queue_count) = ("t".to_owned(), 120);
+        let topic = wire::CreateTopic { name, queue_count, ..Default::default() };
+        node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
+        let message = |queue_id: u32| {
+            let message_id = queue_id.to_be_bytes().to_vec().into();
+            NewMessage { queue_id, message_id, ..Default::default() }
+        };
+        let send = Send { topic_id: 1, messages: (0..queue_count).map(message).collect() };
+        node.proposer.propose(&Command::Send(send)).await.unwrap();
+        let applied = || node.raft.applied().position.unwrap().index;
+        let before = applied();
+        trim_queues(&node, before + 1, 0).await;
+        assert!(applied() - before >= 3);
+        assert!(node.state.read().topics[&1].queues.iter().all(|queue| queue.min == 1));
         raft.shutdown().await;
     }
 }

@@ -146,7 +146,9 @@ impl History {
                 self.move_cursors((it.group_id, it.topic_id), &it.queues, true)
             }
             // Cursors move over what is gone.
-            Command::Trim(_) => self.tracks.values_mut().for_each(|track| track.cursor = None),
+            Command::Trim(_) | Command::TrimQueues(_) => {
+                self.tracks.values_mut().for_each(|track| track.cursor = None);
+            }
             _ => (),
         }
     }

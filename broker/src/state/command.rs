@@ -90,6 +90,7 @@ pub enum Command {
     Renew(wire::Renew),
     ReleaseClient(wire::ReleaseClient),
     Trim(wire::Trim),
+    TrimQueues(wire::TrimQueues),
     SetOffsets(wire::SetOffsets),
     CommitOffsets(wire::CommitOffsets),
     Subscribe(wire::Subscribe),
@@ -318,6 +319,7 @@ pub fn encode(command: &Command) -> Encoded {
         Command::DeleteUser(message) => (30, message.encode_to_vec().into()),
         Command::Drain(message) => (31, message.encode_to_vec().into()),
         Command::CommitOffsets(message) => (32, message.encode_to_vec().into()),
+        Command::TrimQueues(message) => (33, message.encode_to_vec().into()),
         Command::NoteRemote(message) => (50, message.encode_to_vec().into()),
         Command::At(command, times) => {
             let Encoded { kind, body, .. } = encode(command);
@@ -342,7 +344,7 @@ fn changes(command: &Command) -> usize {
         Command::Renew(renew) => renew.receipts.len() + renew.abandoned.len(),
         Command::SetOffsets(set) => set.queues.len(),
         Command::CommitOffsets(commit) => commit.queues.len(),
-        Command::Trim(_) | Command::ExpireLiteTopics(_) => CHANGES_MAX,
+        Command::Trim(_) | Command::TrimQueues(_) | Command::ExpireLiteTopics(_) => CHANGES_MAX,
         Command::UpdateTopic(update) if update.queue_count.is_some() => CHANGES_MAX,
         Command::DeleteTopic(_) | Command::DeleteGroup(_) => DELETION_CHANGES,
         Command::At(command, _) => changes(command),
@@ -534,6 +536,7 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
         30 => Command::DeleteUser(message(body)?),
         31 => Command::Drain(message(body)?),
         32 => Command::CommitOffsets(message(body)?),
+        33 => Command::TrimQueues(message(body)?),
         50 => Command::NoteRemote(message(body)?),
         other => {
             let text = format!(

@@ -212,6 +212,23 @@ fn a_message_that_was_handed_out_after_the_decision_stays() {
 }
 
 #[test]
+fn a_trim_of_some_queues_leaves_others_and_what_is_held() {
+    let (mut replica, _) = replica();
+    setup::send(&mut replica, 5, &["b"]);
+    let queues = vec![wire::QueueId { topic_id: 1, queue_id: 0 }];
+    let trim =
+        wire::TrimQueues { before_log_index: replica.next_index(), held_since_ms: 0, queues };
+    setup::send(&mut replica, 6, &["c"]);
+    let granted = setup::check_out(&mut replica, 7, commands::fresh(1, 2, &[1]));
+    setup::one(&mut replica, 8, Command::TrimQueues(trim.clone()));
+    assert_eq!(setup::bounds(&replica, 1), (0, 3));
+    replica.apply(9, &[commands::ack(&granted[0]), Command::TrimQueues(trim)]);
+    replica.reload();
+    assert_eq!((setup::bounds(&replica, 1), setup::bounds(&replica, DEAD)), ((2, 3), (0, 1)));
+    assert_eq!(trimmed_before(&replica), 0);
+}
+
+#[test]
 fn what_was_in_a_deleted_topic_holds_nothing() {
     let (mut replica, next) = replica();
     setup::one(&mut replica, 5, commands::redrive(DEAD, &[0]));

@@ -44,8 +44,10 @@ pub use self::reply::Granted;
 pub use self::reply::NO_OFFSET;
 pub use self::reply::Rejection;
 pub use self::reply::Sent;
+pub(crate) use self::retention::Look;
 pub(crate) use self::retention::TrimWork;
 pub(crate) use self::retention::is_expired;
+pub(crate) use self::retention::looks_at;
 pub(crate) use self::retention::looks_by_index;
 pub(crate) use self::retention::read_ahead;
 use super::First;
@@ -127,6 +129,9 @@ impl Apply for Applier {
         for command in &commands {
             if let Command::Trim(command) = command {
                 retention::prepare(&self.state, store, command, time_ms);
+            } else if let Command::TrimQueues(command) = command {
+                let looks = looks_at(&self.state.read(), &command.queues);
+                read_ahead(store, command.before_log_index, &looks);
             }
         }
         let mut state = self.state.write();
@@ -234,6 +239,7 @@ impl Step<'_> {
             Command::Renew(command) => self.renew(state, &command),
             Command::ReleaseClient(command) => self.release_client(state, &command),
             Command::Trim(command) => self.trim(state, &command),
+            Command::TrimQueues(command) => Ok(self.trim_queues(state, &command)),
             Command::SetOffsets(command) => self.set_offsets(state, &command),
             Command::CommitOffsets(command) => self.commit_offsets(state, &command),
             Command::Subscribe(command) => self.subscribe(state, command),

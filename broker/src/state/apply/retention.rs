@@ -25,6 +25,7 @@ use crate::state::MOVED_LOOKED_AT_MAX;
 use crate::state::Queue;
 use crate::state::READ_ON_MAX;
 use crate::state::SharedState;
+use crate::state::command::CHANGES_MAX;
 
 /// Limits the work of one trim, during which nothing else is applied: see [`TrimWork`].
 const TRIMMED_LOOKS_MAX: usize = 1000;
@@ -70,6 +71,31 @@ impl Step<'_> {
         self.forget(table::RECALLED, u64::MAX, DEDUP_WINDOW_MS);
         self.batch.put(&[table::COUNTERS], &state.counters());
         Ok(CommandReply::Done)
+    }
+
+    /// The part of a trim that concerns these queues.
+    pub(super) fn trim_queues(
+        &mut self,
+        state: &mut State,
+        command: &wire::TrimQueues,
+    ) -> CommandReply {
+        let mut cuts = BTreeMap::new();
+        for Look { topic_id, queue_id, queue, .. } in looks_at(state, &command.queues) {
+            let min = first_kept(queue, command.before_log_index, |from, to, visit| {
+                self.index_entries((topic_id, queue_id), from, to, visit);
+            });
+            if min != queue.min {
+                cuts.insert((topic_id, queue_id), min);
+            }
+        }
+        let partly = shorten_to(state, &mut cuts, CHANGES_MAX);
+        if is_held(state, &cuts, command.held_since_ms) {
+            return CommandReply::Done;
+        }
+        for ((topic_id, queue_id), min) in cuts {
+            self.trim_queue(state, topic_id, queue_id, min);
+        }
+        partly.map_or(CommandReply::Done, |count| CommandReply::Moved { count })
     }
 
     /// Topics with a retention of their own: what is too old by now goes. That frees no disk: segments hold the messages of
@@ -294,6 +320,15 @@ pub(crate) struct Look {
     stored_before_ms: u64,
 }
 
+/// Those of these queues that exist and are not compacted.
+pub(crate) fn looks_at(state: &State, queues: &[wire::QueueId]) -> Vec<Look> {
+    let looks = queues.iter().filter_map(|&wire::QueueId { topic_id, queue_id }| {
+        let queue = *state.topics.get(&topic_id)?.queue(queue_id)?;
+        queue.newest.is_none().then_some(Look { topic_id, queue_id, queue, stored_before_ms: 0 })
+    });
+    looks.collect()
+}
+
 /// The queues that may lose messages when all go that came into them before this log index.
 pub(crate) fn looks_by_index(state: &State, before: u64) -> Vec<Look> {
     let looks = state.older_than(before, (0, 0, 0)).filter_map(|(_, topic_id, queue_id)| {
@@ -382,9 +417,14 @@ pub(super) fn prepare(state: &SharedState, store: &StateStore, command: &wire::T
 /// Limits the cuts to what one entry may remove with all its deliveries. Returns the number of these deliveries if it
 /// shortened a cut.
 fn shorten(state: &State, cuts: &mut BTreeMap<(u32, u32), u64>) -> Option<u64> {
+    shorten_to(state, cuts, RELEASED_MAX)
+}
+
+/// The same with this limit.
+fn shorten_to(state: &State, cuts: &mut BTreeMap<(u32, u32), u64>, max: usize) -> Option<u64> {
     let (mut count, mut is_all) = (0, true);
     for ((topic_id, queue_id), min) in cuts {
-        let room = RELEASED_MAX.saturating_sub(count);
+        let room = max.saturating_sub(count);
         let (reach, lost) = state.consumptions.reach(*topic_id, *queue_id, *min, room);
         is_all &= reach == *min;
         *min = reach;

@@ -203,6 +203,7 @@ impl Model {
             }
             Command::SetOffsets(it) => self.reset((it.group_id, it.topic_id), &it.queues, false),
             Command::CommitOffsets(it) => self.reset((it.group_id, it.topic_id), &it.queues, true),
+            Command::TrimQueues(_) => unreachable!("it does a part of a trim"),
             Command::Subscribe(command) => self.subscribe(command),
             Command::Unsubscribe(command) => Ok(self.unsubscribe(command)),
             Command::Fire(command) => Ok(self.fire(&command)),
