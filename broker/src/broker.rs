@@ -20,8 +20,8 @@ use raftmq_listener::serve_http;
 use raftmq_proto::raftmq::admin_server::AdminServer;
 use raftmq_proto::raftmq::definitions_server::DefinitionsServer;
 use raftmq_proto::raftmq::relay_server::RelayServer;
-use raftmq_proto::remoting::route::NAMES;
 use raftmq_proto::remoting::route::PORT_STEP;
+use raftmq_proto::route::BROKER_NAMES;
 use raftmq_proto::v2::messaging_service_server::MessagingServiceServer;
 use raftmq_raft_store::GroupConfig;
 use raftmq_raft_store::GroupEnd;
@@ -417,7 +417,7 @@ async fn remoting_listeners(
     let Some(address) = &config.remoting_listen else { return Ok(Vec::new()) };
     let host = address.rsplit_once(':').map_or("", |(host, _)| host);
     let mut listeners = Vec::new();
-    for name in 0..NAMES {
+    for name in 0..BROKER_NAMES {
         let port = u32::from(config.remoting_port()) + name * PORT_STEP;
         for port in [port, port - VIP_PORT_DISTANCE] {
             let address = format!("{host}:{port}");

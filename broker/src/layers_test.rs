@@ -51,11 +51,6 @@ fn modules_use_only_what_is_below_them() {
 fn only_protocols_name_the_wire_types_of_clients() {
     // The protocols, and what puts a node together.
     const MAY: [&str; 5] = ["grpc", "remoting", "broker", "simulation", "fuzzing"];
-    // No wire types: a property of RaftMQ's own, and how queues are spread over broker names. The leader chooses queues by them.
-    const SHARED: [&str; 2] = [
-        "use raftmq_proto::remoting::properties::COPY_OF;",
-        "use raftmq_proto::remoting::route::ClientQueue;",
-    ];
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut wrong = Vec::new();
     for path in files(&root) {
@@ -65,7 +60,7 @@ fn only_protocols_name_the_wire_types_of_clients() {
             continue;
         }
         let source = fs::read_to_string(&path).unwrap();
-        for line in code(&source).filter(|line| !SHARED.contains(line)) {
+        for line in code(&source) {
             if line.contains("raftmq_proto::v2") || line.contains("raftmq_proto::remoting") {
                 wrong.push(format!("{name}: {line}"));
             }

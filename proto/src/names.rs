@@ -36,6 +36,10 @@ pub const REPLY_TOPIC_SUFFIX: &str = "_REPLY_TOPIC";
 /// The consumer group of RocketMQ's own tools.
 pub const TOOLS_GROUP: &str = "TOOLS_CONSUMER";
 
+/// The property that `raftmq migrate` and `raftmq mirror` give each copy: broker name, queue and offset of the original;
+/// behind it, with blanks between them, the same of what that was copied from itself.
+pub const COPY_OF: &str = "RAFTMQ_COPY_OF";
+
 /// Header of gRPC clients with their namespace. Some name it there alone.
 pub const NAMESPACE_HEADER: &str = "x-mq-namespace";
 

@@ -53,6 +53,44 @@ pub fn to_be_created(name: &str) -> RouteTopic {
     }
 }
 
+/// Broker names over which the queues of a broker group are spread. Never changes: classic clients keep offsets by broker name.
+pub const BROKER_NAMES: u32 = 3;
+
+/// A queue in the numbers of classic clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClientQueue {
+    /// Which broker name, below [`BROKER_NAMES`].
+    pub name: u32,
+    /// Among the queues of that name.
+    pub id: u32,
+}
+
+impl ClientQueue {
+    /// The queue that is number `queue_id` of its topic.
+    pub fn of(queue_id: u32) -> Self {
+        Self { name: queue_id % BROKER_NAMES, id: queue_id / BROKER_NAMES }
+    }
+
+    /// Its number in its topic, which may have fewer queues.
+    pub fn number(self) -> u32 {
+        self.id.saturating_mul(BROKER_NAMES).saturating_add(self.name)
+    }
+
+    /// The same, in a topic with `queue_count` queues. A queue that the topic does not have becomes another one of the same
+    /// broker name, if that has any: clients know only the queues of a name.
+    pub fn number_within(self, queue_count: u32) -> u32 {
+        match self.id.checked_rem(queues_of(queue_count, self.name)) {
+            Some(id) => Self { id, ..self }.number(),
+            None => self.number() % queue_count,
+        }
+    }
+}
+
+/// How many queues of a topic a broker name has.
+pub(crate) fn queues_of(queue_count: u32, name: u32) -> u32 {
+    (queue_count + BROKER_NAMES - 1 - name) / BROKER_NAMES
+}
+
 /// What a client's own code needs of a route so that a dead node goes unnoticed. Read in the clients'
 /// sources, and measured where `docs/decisions/0005` says so; all else is the same for all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,9 +8,9 @@ use raftmq_proto::names;
 use raftmq_proto::raftmq::FilterType;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::record;
-use raftmq_proto::remoting::route::ClientQueue;
-use raftmq_proto::remoting::route::NAMES;
 use raftmq_proto::remoting::route::parse_broker_name;
+use raftmq_proto::route::BROKER_NAMES;
+use raftmq_proto::route::ClientQueue;
 use serde::Deserialize;
 use serde::Serialize;
 use serde_json::json;
@@ -79,7 +79,7 @@ impl Session {
 /// The number of a queue among those of its broker name.
 pub(super) fn queue_id(text: &str) -> Result<u32, Refused> {
     // The number of the queue in its topic, which counts the queues of all broker names, has 32 bits.
-    let end = u32::MAX / NAMES;
+    let end = u32::MAX / BROKER_NAMES;
     let id = text.parse::<u32>().ok().filter(|id| *id < end);
     id.ok_or_else(|| {
         malformed(format!("a queue id is a number from 0 to {}, not {text:?}", end - 1))

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::route::NAMES;
 use raftmq_proto::remoting::route::broker_name;
+use raftmq_proto::route::BROKER_NAMES;
 use raftmq_proto::route::group_of;
 use raftmq_proto::v2;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
@@ -93,7 +93,7 @@ async fn broker_names(session: &Session, topic: &str, consumer_group: &str) -> B
             Err(_) => tracing::debug!(name_server, "could not get a route in time"),
         }
     }
-    let of_group = |group| (0..NAMES).map(move |name| broker_name(group, name));
+    let of_group = |group| (0..BROKER_NAMES).map(move |name| broker_name(group, name));
     groups.iter().map(String::as_str).flat_map(of_group).collect()
 }
 

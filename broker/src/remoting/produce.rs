@@ -14,8 +14,8 @@ use raftmq_proto::raftmq::MessageType;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::record;
 use raftmq_proto::remoting::record::Batched;
-use raftmq_proto::remoting::route::ClientQueue;
 use raftmq_proto::remoting::route::broker_name;
+use raftmq_proto::route::ClientQueue;
 
 use super::codes;
 use super::codes::Refused;

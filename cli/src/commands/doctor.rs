@@ -15,8 +15,8 @@ use raftmq_proto::raftmq::ClusterStatusResponse;
 use raftmq_proto::raftmq::ListSettingsRequest;
 use raftmq_proto::raftmq::RouteMember;
 use raftmq_proto::raftmq::admin_client::AdminClient;
-use raftmq_proto::remoting::route::NAMES;
 use raftmq_proto::remoting::route::address_at;
+use raftmq_proto::route::BROKER_NAMES;
 use serde::Serialize;
 use tokio::net::TcpStream;
 
@@ -175,7 +175,7 @@ fn advertised(
     });
     let mut addresses = BTreeSet::new();
     for member in routed.chain(told) {
-        let classic = (0..NAMES).filter(|_| member.remoting_port > 0);
+        let classic = (0..BROKER_NAMES).filter(|_| member.remoting_port > 0);
         let classic = classic.map(|name| (address_at(&member, name), true));
         for (address, is_classic) in classic.chain([(member.client_address.clone(), false)]) {
             addresses.insert((member.broker_name.clone(), address, is_classic));

@@ -2,10 +2,6 @@
 
 use std::collections::BTreeMap;
 
-/// The property that `raftmq migrate` and `raftmq mirror` give each copy: broker name, queue and offset of the original;
-/// behind it, with blanks between them, the same of what that was copied from itself.
-pub const COPY_OF: &str = "RAFTMQ_COPY_OF";
-
 const NAME_END: char = '\u{1}';
 const VALUE_END: char = '\u{2}';
 

@@ -11,44 +11,8 @@ use serde_json::json;
 
 use crate::raftmq::GroupRoute;
 use crate::raftmq::RouteMember;
-
-/// Broker names of each group of nodes. Never changes: clients keep offsets by broker name.
-pub const NAMES: u32 = 3;
-
-/// A queue in the numbers of classic clients.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ClientQueue {
-    /// Which broker name, below [`NAMES`].
-    pub name: u32,
-    /// Among the queues of that name.
-    pub id: u32,
-}
-
-impl ClientQueue {
-    /// The queue that is number `queue_id` of its topic.
-    pub fn of(queue_id: u32) -> Self {
-        Self { name: queue_id % NAMES, id: queue_id / NAMES }
-    }
-
-    /// Its number in its topic, which may have fewer queues.
-    pub fn number(self) -> u32 {
-        self.id.saturating_mul(NAMES).saturating_add(self.name)
-    }
-
-    /// The same, in a topic with `queue_count` queues. A queue that the topic does not have becomes another one of the same
-    /// broker name, if that has any: clients know only the queues of a name.
-    pub fn number_within(self, queue_count: u32) -> u32 {
-        match self.id.checked_rem(queues_of(queue_count, self.name)) {
-            Some(id) => Self { id, ..self }.number(),
-            None => self.number() % queue_count,
-        }
-    }
-}
-
-/// How many queues of a topic a broker name has.
-fn queues_of(queue_count: u32, name: u32) -> u32 {
-    (queue_count + NAMES - 1 - name) / NAMES
-}
+use crate::route::BROKER_NAMES;
+use crate::route::queues_of;
 
 /// What clients may do with a queue.
 const READ: u32 = 4;
@@ -62,7 +26,7 @@ pub fn broker_name(group: &str, name: u32) -> String {
 /// The number in a broker name of `group`.
 pub fn parse_broker_name(group: &str, text: &str) -> Option<u32> {
     let number = text.strip_prefix(group)?.strip_prefix('.')?.parse().ok()?;
-    (number < NAMES).then_some(number)
+    (number < BROKER_NAMES).then_some(number)
 }
 
 /// How far apart the ports of two broker names are: the one below the port but one of each is that of its "VIP channel",
@@ -101,7 +65,7 @@ pub fn topic(groups: &[(&GroupRoute, u32)], standard: bool) -> Vec<u8> {
     let is_elsewhere = groups.iter().any(|(route, _)| !route.is_draining);
     let queues = groups.iter().flat_map(|(route, queue_count)| {
         let permission = if route.is_draining && is_elsewhere { READ } else { READ_AND_WRITE };
-        (0..NAMES).map(move |name| {
+        (0..BROKER_NAMES).map(move |name| {
             let readable = queues_of(*queue_count, name);
             json!({
                 "brokerName": broker_name(&route.group, name),
@@ -127,7 +91,7 @@ pub fn clusters(groups: &[&GroupRoute], standard: bool) -> Vec<u8> {
     for route in groups {
         let names = clusters.entry(route.cluster.clone()).or_insert_with(|| json!([]));
         if let Some(names) = names.as_array_mut() {
-            names.extend((0..NAMES).map(|name| json!(broker_name(&route.group, name))));
+            names.extend((0..BROKER_NAMES).map(|name| json!(broker_name(&route.group, name))));
         }
     }
     let (brokers, clusters) = (Vec::from_iter(brokers).join(","), json!(clusters));
@@ -136,7 +100,7 @@ pub fn clusters(groups: &[&GroupRoute], standard: bool) -> Vec<u8> {
 
 /// The broker names of a group, each with its description.
 fn brokers(route: &GroupRoute, standard: bool) -> impl Iterator<Item = (String, String)> {
-    (0..NAMES).map(move |name| {
+    (0..BROKER_NAMES).map(move |name| {
         let key = if standard { r#""0""# } else { "0" };
         let (address, cluster) = (json!(address(route, name)), json!(route.cluster));
         let name = broker_name(&route.group, name);
@@ -152,6 +116,7 @@ fn brokers(route: &GroupRoute, standard: bool) -> impl Iterator<Item = (String, 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::route::ClientQueue;
 
     fn route(leader_id: u64, silent: &[u64]) -> GroupRoute {
         let member = |node_id| RouteMember {

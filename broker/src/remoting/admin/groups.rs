@@ -7,8 +7,8 @@ use raftmq_proto::raftmq::admin_server::Admin;
 use raftmq_proto::raftmq::reset_offset_request::To;
 use raftmq_proto::raftmq::start::Kind;
 use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::route::ClientQueue;
-use raftmq_proto::remoting::route::NAMES;
+use raftmq_proto::route::BROKER_NAMES;
+use raftmq_proto::route::ClientQueue;
 use raftmq_proto::signature::unsigned;
 use serde::Deserialize;
 use serde_json::Value;
@@ -271,7 +271,7 @@ async fn stats(session: &Session, got: Consumed, rows: Vec<Row>) -> Result<Strin
         });
         (queue(session, &row.topic, row.queue_id), offsets)
     }));
-    let per_second = got.messages / f64::from(NAMES) / MINUTE.as_secs_f64();
+    let per_second = got.messages / f64::from(BROKER_NAMES) / MINUTE.as_secs_f64();
     Ok(format!(r#"{{"consumeTps":{per_second},"offsetTable":{offsets}}}"#))
 }
 

@@ -12,9 +12,9 @@ mod users;
 use std::time::Duration;
 
 use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::route::ClientQueue;
-use raftmq_proto::remoting::route::NAMES;
 use raftmq_proto::remoting::route::broker_name;
+use raftmq_proto::route::BROKER_NAMES;
+use raftmq_proto::route::ClientQueue;
 use serde_json::Value;
 use serde_json::json;
 use tonic::Code;
@@ -118,7 +118,7 @@ impl Asked {
 
     /// Its share of a figure of the group: the tools add up the answers of all names.
     fn share(&self, total: u64) -> u64 {
-        (total + u64::from(self.number)) / u64::from(NAMES)
+        (total + u64::from(self.number)) / u64::from(BROKER_NAMES)
     }
 
     /// Its queues of a topic, by their number in the topic.

@@ -6,7 +6,7 @@ use raftmq_listener::Tls;
 use raftmq_proto::limits::BODY_BYTES_MAX;
 use raftmq_proto::names;
 use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::route::NAMES;
+use raftmq_proto::route::BROKER_NAMES;
 use raftmq_raft_store::state::StateStore;
 use serde_json::Value;
 use serde_json::json;
@@ -71,7 +71,7 @@ pub(super) async fn runtime(
     let [come, gone] = session.service.call(caller, &GetTraffic).await?;
     let share = |total| asked.share(total);
     let rates = |flow: Flow| {
-        flow.per_second.map(|rate| format!("{:.2}", rate / f64::from(NAMES))).join(" ")
+        flow.per_second.map(|rate| format!("{:.2}", rate / f64::from(BROKER_NAMES))).join(" ")
     };
     let mut table: serde_json::Map<String, Value> =
         NOTHING.iter().map(|name| ((*name).to_owned(), json!("0"))).collect();

@@ -4,7 +4,7 @@ use raftmq_proto::names;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::admin_server::Admin;
 use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::route::NAMES;
+use raftmq_proto::route::BROKER_NAMES;
 use raftmq_proto::v2::MessageType;
 use serde_json::Value;
 use serde_json::json;
@@ -55,7 +55,7 @@ pub(super) async fn create(
     let each = each.map_err(|_| malformed("the number of queues is negative"))?;
     // `raftmq migrate` and `raftmq mirror` say how many they want of all names together.
     let of_all = request.number("queueCount").and_then(|count| u32::try_from(count).ok());
-    let queue_count = of_all.unwrap_or(each.saturating_mul(NAMES));
+    let queue_count = of_all.unwrap_or(each.saturating_mul(BROKER_NAMES));
     let attributes = request.text("attributes");
     let (message_types, compacted) = (message_types(attributes)?, is_compacted(attributes));
     let create = wire::CreateTopicRequest {
@@ -82,7 +82,7 @@ pub(super) async fn create(
             {
                 return Err(malformed(format!("topic {name} exists, and its type cannot change")));
             }
-            if known.queue_count.div_ceil(NAMES) != each {
+            if known.queue_count.div_ceil(BROKER_NAMES) != each {
                 let queue_count = Some(queue_count);
                 let update = wire::UpdateTopicRequest { name, queue_count, ..Default::default() };
                 admin(session, caller).update_topic(Request::new(update)).await?;

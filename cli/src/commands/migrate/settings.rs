@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use raftmq_proto::names;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::codes;
-use raftmq_proto::remoting::route::NAMES;
+use raftmq_proto::route::BROKER_NAMES;
 use serde::Deserialize;
 use serde_json::Value;
 use serde_json::json;
@@ -249,7 +249,7 @@ async fn create_topic(
 /// How many queues a group of RaftMQ's nodes makes for a topic that needs `count`. It has several broker names, and can
 /// divide any number among them. A topic of type FIFO is in one group only, and cannot get more queues later.
 fn queues_of_group(count: usize, brokers: usize, is_fifo: bool) -> usize {
-    let names = NAMES as usize;
+    let names = BROKER_NAMES as usize;
     (count * names).div_ceil(if is_fifo { names } else { brokers.max(1) })
 }
 
