@@ -35,8 +35,6 @@ use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 
-use crate::admin;
-use crate::admin::AdminService;
 use crate::background::definitions;
 use crate::background::definitions::DefinitionsService;
 use crate::background::disk;
@@ -49,6 +47,7 @@ use crate::background::upkeep;
 use crate::config::Config;
 use crate::console::Console;
 use crate::end::end_process;
+use crate::grpc;
 use crate::grpc::Intake;
 use crate::grpc::MessagingService;
 use crate::http;
@@ -66,6 +65,8 @@ use crate::remoting;
 use crate::service::RelayService;
 use crate::service::Service;
 use crate::service::members;
+use crate::service::operator::OperatorService;
+use crate::service::operator::Source;
 use crate::state::Applier;
 use crate::state::SharedState;
 use crate::state::Wake;
@@ -181,7 +182,7 @@ impl Broker {
         let (others, until) = (service.clone(), stop.clone());
         tasks.spawn(remoting::serve_others(others, classic_connections, until));
         tasks.spawn(serve_clients(service, client, stop.clone()));
-        let operators = admin::routes(node.clone());
+        let operators = grpc::admin::routes(node.clone());
         tasks.spawn(serve_operators(operators, admin, stop.clone()));
         tasks.close();
         let unknown = |source| listen_error(&config.client_listen, source);
@@ -306,7 +307,7 @@ pub(crate) fn for_peers(node: &Node) -> Routes {
     let only_own_group = OnlyOwnBrokerGroup { node: node.clone(), keeps_connections: true };
     let relay = RelayServer::new(RelayService::new(node.clone()))
         .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
-    let admin = AdminServer::new(AdminService::for_peers(node.clone()));
+    let admin = AdminServer::new(OperatorService::new(node.clone(), Source::PeerPort));
     let definitions = DefinitionsServer::new(DefinitionsService(node.clone()));
     // The leaders of all other groups may connect for these: too many to keep.
     let others = OnlyOwnBrokerGroup { keeps_connections: false, ..only_own_group.clone() };

@@ -5,9 +5,9 @@
 //! | layer | modules | what it does |
 //! |---|---|---|
 //! | process | `simulation`, `fuzzing`, `broker`, `end` | puts a node together, starts and stops it |
-//! | protocols | `http`, `console`, `remoting`, `admin`, `grpc` | decode a request, encode the answer |
-//! | service | [`service`] | checks a call, brings it to the leader |
-//! | rules | `background`, `produce`, `consume` | decide what happens to messages |
+//! | protocols | `http`, `console`, `remoting`, `grpc` | decode a request, encode the answer |
+//! | service | [`service`] | checks a call of a client or an operator, brings it to the leader |
+//! | rules | `admin`, `background`, `produce`, `consume` | decide what happens to messages, and do what operators ask |
 //! | node | `call`, `gauges`, `node`, `lanes`, `metrics`, `refusal`, `config` | what the rules share |
 //! | log | [`log`] | a decision becomes part of a log entry |
 //! | state | [`state`] | every replica carries it out in the same way |

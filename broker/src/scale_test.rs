@@ -5,11 +5,9 @@ use std::time::Duration;
 
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::MessageType;
-use raftmq_proto::raftmq::admin_server::Admin;
 use tokio_util::sync::CancellationToken;
 use tonic::Request;
 
-use crate::admin::AdminService;
 use crate::background::upkeep;
 use crate::background::upkeep::tests::hand_out;
 use crate::broker::assemble_alone;
@@ -18,6 +16,8 @@ use crate::gauges;
 use crate::gauges::TimerCache;
 use crate::log::clock;
 use crate::node::Node;
+use crate::service::operator::OperatorService;
+use crate::service::operator::Source;
 use crate::state::CommandReply;
 use crate::state::LONG_READS;
 use crate::state::command::Command;
@@ -71,7 +71,9 @@ async fn nobody_holds_the_state_lock_for_long() {
     gauges::collect(&node, &mut TimerCache::default());
     lite_topics::sweep(&node, Duration::ZERO).await;
     let describe = wire::DescribeGroupRequest { name: "g".to_owned(), ..Default::default() };
-    let described = AdminService::new(node.clone()).describe_group(Request::new(describe)).await;
+    let described = OperatorService::new(node.clone(), Source::ThisNode)
+        .describe_group(Request::new(describe))
+        .await;
     let progress = described.unwrap().into_inner().progress;
     let counts = progress.iter().map(|it| (it.lite_topic_count, it.inflight_count));
     assert_eq!(Vec::from_iter(counts), [(0, u64::from(MANY)), (u64::from(MANY), 0)]);

@@ -18,7 +18,10 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const SILENT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Asks every member.
-pub(super) async fn status(node: &Node) -> wire::ClusterStatusResponse {
+pub(crate) async fn status(
+    node: &Node,
+    _: wire::ClusterStatusRequest,
+) -> Result<wire::ClusterStatusResponse, Status> {
     let mut members = node.raft.members();
     let voter_count = members.iter().filter(|member| member.voter).count() as u32;
     let own = node.config.node_id;
@@ -52,18 +55,21 @@ pub(super) async fn status(node: &Node) -> wire::ClusterStatusResponse {
     });
     let mut members = futures::future::join_all(asked).await;
     note_lag(&mut members);
-    wire::ClusterStatusResponse {
+    Ok(wire::ClusterStatusResponse {
         cluster: node.config.cluster.clone(),
         group: node.config.group.clone(),
         members,
         voter_count,
         group_id: node.raft.group_id(),
         feature_level: node.raft.feature_level(),
-    }
+    })
 }
 
 /// This group, and those that name servers know besides.
-pub(super) async fn groups(node: &Node) -> wire::ListClusterResponse {
+pub(crate) async fn groups(
+    node: &Node,
+    _: wire::ListBrokerGroupsRequest,
+) -> Result<wire::ListClusterResponse, Status> {
     let own = node.route_without_topics();
     let own = wire::BrokerGroup {
         name: own.group,
@@ -73,7 +79,7 @@ pub(super) async fn groups(node: &Node) -> wire::ListClusterResponse {
         is_draining: own.is_draining,
     };
     let others = node.other_broker_groups(Default::default()).await.unwrap_or_default();
-    wire::ListClusterResponse { groups: std::iter::once(own).chain(others).collect() }
+    Ok(wire::ListClusterResponse { groups: std::iter::once(own).chain(others).collect() })
 }
 
 /// The lag of each member, from what the leader knows.
@@ -91,7 +97,10 @@ fn note_lag(members: &mut [wire::MemberStatus]) {
 }
 
 /// The settings of this node.
-pub(super) async fn settings(node: &Node) -> Result<wire::ListSettingsResponse, Status> {
+pub(crate) async fn settings(
+    node: &Node,
+    _: wire::ListSettingsRequest,
+) -> Result<wire::ListSettingsResponse, Status> {
     reading(node, |node| {
         let settings = node.config.settings.as_ref();
         Ok(settings.map(|settings| settings.list()).unwrap_or_default())
@@ -100,7 +109,7 @@ pub(super) async fn settings(node: &Node) -> Result<wire::ListSettingsResponse, 
 }
 
 /// Changes one of them until this node restarts.
-pub(super) async fn change_setting(
+pub(crate) async fn change_setting(
     node: &Node,
     request: wire::ChangeSettingRequest,
 ) -> Result<wire::Setting, Status> {
@@ -113,7 +122,7 @@ pub(super) async fn change_setting(
     .await
 }
 
-pub(super) async fn transfer_leader(
+pub(crate) async fn transfer_leader(
     node: &Node,
     request: wire::TransferLeaderCommand,
 ) -> Result<wire::TransferLeaderResult, Status> {
@@ -128,7 +137,7 @@ pub(super) async fn transfer_leader(
     Ok(wire::TransferLeaderResult { leader_id: node.raft.status().leader_id })
 }
 
-pub(super) async fn add_node(
+pub(crate) async fn add_node(
     node: &Node,
     request: wire::AddNodeRequest,
 ) -> Result<wire::AddNodeResponse, Status> {
@@ -145,7 +154,7 @@ pub(super) async fn add_node(
     Ok(wire::AddNodeResponse { node_id, done, lag_entries, log_entries })
 }
 
-pub(super) async fn remove_node(
+pub(crate) async fn remove_node(
     node: &Node,
     request: wire::RemoveNodeRequest,
 ) -> Result<wire::RemoveNodeResponse, Status> {
@@ -167,7 +176,10 @@ fn refused(error: &ChangeError) -> Status {
     }
 }
 
-pub(super) async fn snapshot(node: &Node) -> Result<wire::TriggerSnapshotResponse, Status> {
+pub(crate) async fn snapshot(
+    node: &Node,
+    _: wire::TriggerSnapshotRequest,
+) -> Result<wire::TriggerSnapshotResponse, Status> {
     let snapshot_index = node.raft.snapshot().await.map_err(Status::unavailable)?;
     Ok(wire::TriggerSnapshotResponse { snapshot_index })
 }

@@ -18,7 +18,6 @@ use super::read_if_there;
 use super::reading;
 use crate::call::Failure;
 use crate::consume::lite_topics;
-use crate::grpc;
 use crate::lanes::Filter;
 use crate::node::Node;
 use crate::produce;
@@ -34,7 +33,10 @@ use crate::state::command::Command;
 const PAGE_DEFAULT: u32 = 100;
 const PAGE_MAX: u32 = 1000;
 
-pub(super) async fn list(node: &Node) -> Result<wire::ListDeadLettersResponse, Status> {
+pub(crate) async fn list(
+    node: &Node,
+    _: wire::ListDeadLettersRequest,
+) -> Result<wire::ListDeadLettersResponse, Status> {
     let topics = node.state.in_topics(|topic| topic.is_of_dead_letters().then(|| topic.clone()));
     reading(node, move |node| {
         let statuses = topics.iter().map(|topic| status(node, topic));
@@ -78,7 +80,7 @@ fn status(node: &Node, topic: &state::Topic) -> wire::DeadLetterQueueStatus {
     status
 }
 
-pub(super) async fn redrive(
+pub(crate) async fn redrive(
     node: &Node,
     request: wire::DeadLettersRequest,
 ) -> Result<wire::DeadLettersResponse, Status> {
@@ -98,7 +100,7 @@ pub(super) async fn redrive(
     page.carry_out(node, topic_id, &messages, &request, command).await
 }
 
-pub(super) async fn purge(
+pub(crate) async fn purge(
     node: &Node,
     request: wire::DeadLettersRequest,
 ) -> Result<wire::DeadLettersResponse, Status> {
@@ -207,8 +209,8 @@ async fn page(
     request: &wire::DeadLettersRequest,
 ) -> Result<Page, Status> {
     let count = limit("count", request.count, PAGE_DEFAULT, PAGE_MAX)? as usize;
-    let filter = grpc::filter(request.filter.as_ref())
-        .map_err(|refusal| Status::invalid_argument(refusal.to_string()))?;
+    let filter = request.filter.as_ref().map_or(Ok(Filter::All), Filter::try_from);
+    let filter = filter.map_err(|refusal| Status::invalid_argument(refusal.to_string()))?;
     let (from, topic) = (request.from_offset.max(dead.queue.min), request.topic.clone());
     reading(node, move |node| {
         let mut entries = Vec::new();

@@ -44,9 +44,9 @@ const WAITING_MAX: usize = 100_000;
 /// Of each list in an answer.
 const LISTED_MAX: usize = 10;
 
-pub(super) async fn drain(
+pub(crate) async fn drain(
     node: &Node,
-    request: &wire::DrainBrokerGroupRequest,
+    request: wire::DrainBrokerGroupRequest,
 ) -> Result<wire::DrainBrokerGroupResponse, Status> {
     let is_cancelled = request.cancel;
     if is_cancelled {
@@ -309,7 +309,7 @@ mod tests {
         let (node, raft, _directory) = assemble_alone().await;
         node.until_leading().await;
         let ask = async || {
-            let drained = drain(&node, &wire::DrainBrokerGroupRequest::default()).await;
+            let drained = drain(&node, wire::DrainBrokerGroupRequest::default()).await;
             drained.unwrap_err().code()
         };
         assert_eq!(ask().await, tonic::Code::FailedPrecondition);
@@ -325,7 +325,7 @@ mod tests {
         let (node, raft, _directory) = assemble_alone().await;
         node.until_leading().await;
         let again = wire::DrainBrokerGroupRequest { has_begun: true, ..Default::default() };
-        assert_eq!(drain(&node, &again).await.unwrap_err().code(), tonic::Code::Aborted);
+        assert_eq!(drain(&node, again).await.unwrap_err().code(), tonic::Code::Aborted);
         assert!(!node.state.read().is_draining);
         raft.shutdown().await;
     }

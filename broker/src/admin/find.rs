@@ -14,6 +14,7 @@ use raftmq_proto::raftmq::found_message::Whereabouts;
 use raftmq_proto::raftmq::group_state;
 use tonic::Status;
 
+use super::Shown;
 use super::check_answer;
 use super::check_lost;
 use super::limit;
@@ -22,7 +23,6 @@ use super::no_topic;
 use super::read_if_there;
 use super::reading;
 use crate::consume::Placed;
-use crate::grpc;
 use crate::log::Record;
 use crate::log::history::QueuePosition;
 use crate::node::Node;
@@ -38,7 +38,7 @@ const COUNT_MAX: u32 = 100;
 /// Messages with one key that are looked at in one hour.
 const KEYED_MAX: usize = 10_000;
 
-pub(super) async fn find(
+pub(crate) async fn find(
     node: &Node,
     request: wire::FindMessagesRequest,
 ) -> Result<wire::FindMessagesResponse, Status> {
@@ -287,7 +287,7 @@ impl<'a> Search<'a> {
     ) -> Result<Option<wire::FoundMessage>, Status> {
         let Some(message) = self.read(entry)? else { return Ok(None) };
         let placed = Placed::new(message, queue_id, offset, entry);
-        let message = grpc::message::placed(placed, &grpc::message::resource(&self.topic.name));
+        let message = Shown::InQueue { placed, topic: &self.topic.name }.into();
         let copies = copies(self.node, (self.id(), queue_id, offset), entry);
         Ok(Some(wire::FoundMessage {
             whereabouts: Whereabouts::InQueue.into(),
@@ -308,8 +308,8 @@ impl<'a> Search<'a> {
         entry: &IndexEntry,
     ) -> Result<(), Status> {
         let message = self.read(entry)?;
-        found.message =
-            message.map(|it| grpc::message::waiting(it, &self.topic.name, entry.stored_ms));
+        let (topic, stored_ms) = (self.topic.name.as_str(), entry.stored_ms);
+        found.message = message.map(|message| Shown::Waiting { message, topic, stored_ms }.into());
         Ok(())
     }
 

@@ -12,7 +12,6 @@ use super::limit;
 use super::no_group;
 use super::reading;
 use crate::node::Node;
-use crate::service::create::ATTEMPTS_DEFAULT;
 use crate::state;
 use crate::state::CommandReply;
 use crate::state::LITE_SUBSCRIPTIONS_DEFAULT;
@@ -20,13 +19,15 @@ use crate::state::Progress;
 use crate::state::Queue;
 use crate::state::command::Command;
 
+/// Attempts of a group that does not say how many.
+pub(crate) const ATTEMPTS_DEFAULT: u32 = 17;
 const ATTEMPTS_MAX: u32 = 1000;
 /// Delays of a backoff that names each.
 const DELAYS_MAX: usize = 64;
 /// Longest time between two attempts: what an invisible duration may be.
 const DELAY_MAX_MS: u64 = 12 * 3_600_000;
 
-pub(super) async fn create(
+pub(crate) async fn create(
     node: &Node,
     request: wire::CreateGroupRequest,
 ) -> Result<wire::ConsumerGroup, Status> {
@@ -51,12 +52,12 @@ pub(super) async fn create(
     }
 }
 
-/// What a change needs: at first only the other limits could change.
-pub(super) fn feature_level(request: &wire::UpdateGroupRequest) -> u32 {
+/// The feature level that a change needs: at first only the other limits could change.
+pub(crate) fn level_to_update(request: &wire::UpdateGroupRequest) -> u32 {
     u32::from(request.backoff.is_some() || request.lite_subscriptions_max.is_some())
 }
 
-pub(super) async fn update(
+pub(crate) async fn update(
     node: &Node,
     request: wire::UpdateGroupRequest,
 ) -> Result<wire::ConsumerGroup, Status> {
@@ -135,7 +136,7 @@ fn check_backoff(backoff: Option<&wire::Backoff>) -> Result<(), Status> {
     }
 }
 
-pub(super) async fn delete(
+pub(crate) async fn delete(
     node: &Node,
     request: wire::DeleteGroupRequest,
 ) -> Result<wire::DeleteGroupResponse, Status> {
@@ -144,16 +145,23 @@ pub(super) async fn delete(
     Ok(wire::DeleteGroupResponse {})
 }
 
-pub(super) fn list(node: &Node) -> wire::ListGroupsResponse {
-    let mut groups = node.state.in_groups(to_wire);
-    groups.sort_by(|one, other| one.name.cmp(&other.name));
-    wire::ListGroupsResponse { groups }
+pub(crate) async fn list(
+    node: &Node,
+    _: wire::ListGroupsRequest,
+) -> Result<wire::ListGroupsResponse, Status> {
+    reading(node, |node| {
+        let mut groups = node.state.in_groups(to_wire);
+        groups.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok(wire::ListGroupsResponse { groups })
+    })
+    .await
 }
 
-pub(super) async fn describe(
+pub(crate) async fn describe(
     node: &Node,
-    name: &str,
+    request: wire::DescribeGroupRequest,
 ) -> Result<wire::DescribeGroupResponse, Status> {
+    let name = request.name.as_str();
     let (group_id, group, consumed) = {
         let state = node.state.read();
         let group = state.group(name).ok_or_else(|| no_group(name))?;

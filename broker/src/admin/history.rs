@@ -38,7 +38,7 @@ const CHUNK_BYTES: usize = 4 << 20;
 /// Histories that are read at once: each keeps a processor and the disk busy.
 static READERS: Semaphore = Semaphore::const_new(2);
 
-pub(super) async fn history(
+pub(crate) async fn history(
     node: &Node,
     request: wire::MessageHistoryRequest,
 ) -> Result<wire::MessageHistoryResponse, Status> {

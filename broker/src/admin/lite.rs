@@ -17,9 +17,9 @@ const PAGE_MAX: u32 = 1000;
 /// Subscribers that are named of one group and lite topic.
 const CLIENTS_MAX: usize = 10;
 
-pub(super) fn list(
+pub(crate) async fn list(
     node: &Node,
-    request: &wire::ListLiteTopicsRequest,
+    request: wire::ListLiteTopicsRequest,
 ) -> Result<wire::ListLiteTopicsResponse, Status> {
     let count = limit("count", request.count, PAGE_DEFAULT, PAGE_MAX)? as usize;
     let (mut lite_topics, mut next_name) = (Vec::new(), request.from_name.clone());

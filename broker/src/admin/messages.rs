@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
+use super::Shown;
 use super::check_answer;
 use super::check_lost;
 use super::limit;
@@ -13,7 +14,6 @@ use super::no_topic;
 use super::read_if_there;
 use super::reading;
 use crate::consume::Placed;
-use crate::grpc;
 use crate::node::Node;
 use crate::state;
 use crate::state::IndexEntry;
@@ -21,7 +21,7 @@ use crate::state::Queue;
 
 const PEEK_MAX: u32 = 100;
 
-pub(super) async fn peek(
+pub(crate) async fn peek(
     node: &Node,
     request: wire::PeekMessagesRequest,
 ) -> Result<wire::PeekMessagesResponse, Status> {
@@ -40,7 +40,6 @@ fn read(
     request: &wire::PeekMessagesRequest,
 ) -> Result<wire::PeekMessagesResponse, Status> {
     let count = limit("count", request.count, 1, PEEK_MAX)? as usize;
-    let resource = grpc::message::resource(&request.topic);
     let (mut messages, mut bytes, mut lost) = (Vec::new(), 0, 0);
     for (queue_id, queue) in queues.iter().copied() {
         let from = |offset, keep| kept(node, topic_id, queue_id, (offset, queue.max), keep);
@@ -61,7 +60,7 @@ fn read(
                 check_answer(bytes)?;
                 left -= 1;
                 let placed = Placed::new(message, queue_id, offset, &entry);
-                messages.push(grpc::message::placed(placed, &resource));
+                messages.push(Shown::InQueue { placed, topic: &request.topic }.into());
             }
             // Those that are lost do not hide the ones after them.
             if next.is_none() || left == 0 {

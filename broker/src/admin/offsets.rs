@@ -13,7 +13,6 @@ use super::reading;
 use crate::node::Node;
 use crate::node::notices::Notice;
 use crate::node::notices::Recipient;
-use crate::service::members::until_introduced;
 use crate::state;
 use crate::state::Progress;
 use crate::state::Queue;
@@ -27,7 +26,7 @@ struct Cursor {
     inflight_count: u64,
 }
 
-pub(super) async fn reset(
+pub(crate) async fn reset(
     node: &Node,
     request: wire::ResetOffsetRequest,
 ) -> Result<wire::ResetOffsetResponse, Status> {
@@ -62,7 +61,7 @@ async fn tell_members(
     queues: &[wire::ResetQueue],
 ) {
     // An error means that another node leads now. Members that this node knows still get the notice.
-    let _ = until_introduced(node).await;
+    let _ = node.until_introduced().await;
     // The broker chooses the messages of other consumers, and continues at the new offset.
     if !node.clients.is_divided(&request.group) {
         return;

@@ -13,6 +13,7 @@ use super::change;
 use super::define;
 use super::limit;
 use super::no_topic;
+use super::reading;
 use crate::node::Node;
 use crate::node::neighbours::TIMEOUT;
 use crate::node::peers::in_time;
@@ -25,7 +26,7 @@ const QUEUES_MAX: u32 = 1024;
 /// 2 GB of memory on every node.
 const LITE_TOPICS_MAX: u32 = 10_000_000;
 
-pub(super) async fn create(
+pub(crate) async fn create(
     node: &Node,
     request: wire::CreateTopicRequest,
 ) -> Result<wire::Topic, Status> {
@@ -90,13 +91,26 @@ async fn forget_moved(node: &Node, name: &str) -> Result<(), Status> {
     Ok(())
 }
 
-/// What a change needs: at first only the limit of sends could change.
-pub(super) fn feature_level(request: &wire::UpdateTopicRequest) -> u32 {
+/// The feature level that a new topic needs: at first there were no compacted ones.
+pub(crate) fn level_to_create(request: &wire::CreateTopicRequest) -> u32 {
+    u32::from(request.compacted)
+}
+
+/// The same for a change: at first only the limit of sends could change.
+pub(crate) fn level_to_update(request: &wire::UpdateTopicRequest) -> u32 {
     let wire::UpdateTopicRequest { name, send_rate_max, .. } = request.clone();
     u32::from(*request != wire::UpdateTopicRequest { name, send_rate_max, ..Default::default() })
 }
 
-pub(super) async fn update(
+pub(crate) async fn update(
+    node: &Node,
+    request: wire::UpdateTopicRequest,
+) -> Result<wire::Topic, Status> {
+    let name = request.name.clone();
+    or_silent(node, &name, update_here(node, request).await).await
+}
+
+async fn update_here(
     node: &Node,
     request: wire::UpdateTopicRequest,
 ) -> Result<wire::Topic, Status> {
@@ -233,21 +247,20 @@ fn message_types(asked: &[i32]) -> Result<Vec<i32>, Status> {
     Ok(types.into_iter().map(i32::from).collect())
 }
 
-pub(super) async fn delete(
+pub(crate) async fn delete(
     node: &Node,
     request: wire::DeleteTopicRequest,
 ) -> Result<wire::DeleteTopicResponse, Status> {
-    check_stays(node, &request.name)?;
-    define(node, &node.topic_deletion(request.name)).await?;
+    let deleted = match check_stays(node, &request.name) {
+        Ok(()) => define(node, &node.topic_deletion(request.name.clone())).await,
+        Err(moved) => Err(moved),
+    };
+    or_silent(node, &request.name, deleted).await?;
     Ok(wire::DeleteTopicResponse {})
 }
 
 /// Corrects the answer that a topic does not exist, if its broker group is down.
-pub(super) async fn or_silent<T>(
-    node: &Node,
-    name: &str,
-    answer: Result<T, Status>,
-) -> Result<T, Status> {
+async fn or_silent<T>(node: &Node, name: &str, answer: Result<T, Status>) -> Result<T, Status> {
     if !answer.as_ref().is_err_and(|error| error.code() == Code::NotFound) {
         return answer;
     }
@@ -271,13 +284,23 @@ fn check_stays(node: &Node, name: &str) -> Result<(), Status> {
     }
 }
 
-pub(super) fn list(node: &Node) -> wire::ListTopicsResponse {
-    let mut topics = node.state.in_topics(|topic| topic.is_here().then(|| of_topic(topic)));
-    topics.sort_by(|one, other| one.name.cmp(&other.name));
-    wire::ListTopicsResponse { topics }
+pub(crate) async fn list(
+    node: &Node,
+    _: wire::ListTopicsRequest,
+) -> Result<wire::ListTopicsResponse, Status> {
+    reading(node, |node| {
+        let mut topics = node.state.in_topics(|topic| topic.is_here().then(|| of_topic(topic)));
+        topics.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok(wire::ListTopicsResponse { topics })
+    })
+    .await
 }
 
-pub(super) fn describe(node: &Node, name: &str) -> Result<wire::DescribeTopicResponse, Status> {
+pub(crate) async fn describe(
+    node: &Node,
+    request: wire::DescribeTopicRequest,
+) -> Result<wire::DescribeTopicResponse, Status> {
+    let name = request.name.as_str();
     check_stays(node, name)?;
     let groups = node.consumers(name);
     let state = node.state.read();

@@ -18,7 +18,7 @@ const COUNT_MAX: u32 = 1000;
 /// Half messages by the time they were stored, topic id and transaction id.
 type Oldest = BTreeMap<(u64, u32, Vec<u8>), wire::HalfRecord>;
 
-pub(super) async fn list(
+pub(crate) async fn list(
     node: &Node,
     request: wire::ListTransactionsRequest,
 ) -> Result<wire::ListTransactionsResponse, Status> {

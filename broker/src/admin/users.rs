@@ -17,7 +17,7 @@ use crate::state::rules::Rules;
 use crate::state::rules::checked;
 use crate::state::rules::checked_resource;
 
-pub(super) async fn create(
+pub(crate) async fn create(
     node: &Node,
     request: wire::CreateUserRequest,
 ) -> Result<wire::User, Status> {
@@ -37,7 +37,7 @@ pub(super) async fn create(
     put(node, user).await
 }
 
-pub(super) async fn update(
+pub(crate) async fn update(
     node: &Node,
     request: wire::UpdateUserRequest,
 ) -> Result<wire::User, Status> {
@@ -54,7 +54,7 @@ pub(super) async fn update(
     put(node, user).await
 }
 
-pub(super) async fn delete(
+pub(crate) async fn delete(
     node: &Node,
     request: wire::DeleteUserRequest,
 ) -> Result<wire::DeleteUserResponse, Status> {
@@ -66,11 +66,14 @@ pub(super) async fn delete(
     Ok(wire::DeleteUserResponse {})
 }
 
-pub(super) fn list(node: &Node) -> wire::ListUsersResponse {
-    wire::ListUsersResponse { users: rules(node).users().map(|user| shown(user)).collect() }
+pub(crate) async fn list(
+    node: &Node,
+    _: wire::ListUsersRequest,
+) -> Result<wire::ListUsersResponse, Status> {
+    Ok(wire::ListUsersResponse { users: rules(node).users().map(|user| shown(user)).collect() })
 }
 
-pub(super) async fn update_policies(
+pub(crate) async fn update_policies(
     node: &Node,
     request: wire::UpdatePoliciesRequest,
 ) -> Result<wire::User, Status> {

@@ -36,10 +36,10 @@ use tonic::metadata::MetadataMap;
 
 use super::Console;
 use super::api;
-use crate::admin;
 use crate::call::Access;
 use crate::call::RequestName;
 use crate::node::Node;
+use crate::service::operator;
 
 /// How long a browser stays signed in.
 const SIGNED_IN_FOR: Duration = Duration::from_secs(12 * 3600);
@@ -120,7 +120,7 @@ pub(super) fn check(
     }
     let signed = basic(headers).map(sign);
     let signed = || Signed::of_headers(signed.as_ref().map_or(headers, |signed| signed.as_ref()));
-    node.authenticate(request, from, signed).map_err(|refusal| admin::refused(&refusal))
+    node.authenticate(request, from, signed).map_err(|refusal| operator::refused(&refusal))
 }
 
 fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {

@@ -59,13 +59,14 @@ use super::access;
 use super::calls::Calls;
 use super::calls::refused;
 use super::openapi;
-use crate::admin::Guarded;
 use crate::admin::reading;
 use crate::node::memory::HeldAnswer;
 use crate::node::memory::HeldRequest;
 use crate::node::memory::MESSAGE_BYTES;
 use crate::node::memory::too_many_answers;
 use crate::node::memory::too_many_bytes;
+use crate::service::operator::OperatorService;
+use crate::service::operator::Source;
 
 /// Bytes of a request other than a message.
 const JSON_BYTES_MAX: usize = 1 << 20;
@@ -224,8 +225,8 @@ impl Route {
         let path = self.grpc_path.clone();
         let answer = match self.method.parent_service().name() {
             "Admin" => {
-                let guarded = Guarded::for_client(node.clone(), access);
-                call(AdminServer::new(guarded), path, message).await?
+                let service = OperatorService::new(node.clone(), Source::Client(access));
+                call(AdminServer::new(service), path, message).await?
             }
             _ => {
                 let calls = Calls::new(console.clone(), access, address);

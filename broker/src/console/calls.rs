@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::raftmq::admin_server::Admin;
 use tokio::time::Instant;
 use tonic::Request;
 use tonic::Response;
@@ -16,7 +15,6 @@ use super::Console;
 use super::figures;
 use super::figures::Listing;
 use crate::admin;
-use crate::admin::AdminService;
 use crate::admin::limit;
 use crate::admin::reading;
 use crate::call::Access;
@@ -29,6 +27,10 @@ use crate::grpc;
 use crate::log::clock::now_ms;
 use crate::node::Node;
 use crate::produce::Recall;
+use crate::service::operator;
+use crate::service::operator::Answer;
+use crate::service::operator::OperatorService;
+use crate::service::operator::Source;
 use crate::service::traffic::GetSendTime;
 use crate::service::traffic::GetTraffic;
 use crate::state;
@@ -54,8 +56,6 @@ pub(super) struct Calls {
     address: String,
 }
 
-type Answer<T> = Result<Response<T>, Status>;
-
 impl Calls {
     pub(super) fn new(console: Console, access: Access, address: Option<SocketAddr>) -> Self {
         let address = address.map_or_else(String::new, |address| address.to_string());
@@ -67,7 +67,7 @@ impl Calls {
     }
 
     fn allow(&self, subject: Subject<'_>) -> Result<(), Status> {
-        self.node().allow(&self.access, subject).map_err(|refusal| admin::refused(&refusal))
+        self.node().allow(&self.access, subject).map_err(|refusal| operator::refused(&refusal))
     }
 
     fn caller(&self, within: Duration) -> Caller {
@@ -94,9 +94,10 @@ impl wire::console_server::Console for Calls {
     async fn get_overview(&self, _: Request<wire::GetOverviewRequest>) -> Answer<wire::Overview> {
         self.allow(Subject::default())?;
         let (node, service) = (self.node(), &self.console.service);
-        let (caller, admin) = (self.caller(LEADER_WITHIN), AdminService::new(node.clone()));
+        let caller = self.caller(LEADER_WITHIN);
+        let own = OperatorService::new(node.clone(), Source::ThisNode);
         let (cluster, traffic, send_ms, listing) = tokio::join!(
-            admin.cluster_status(Request::new(wire::ClusterStatusRequest {})),
+            own.cluster_status(Request::new(wire::ClusterStatusRequest {})),
             service.call(&caller, &GetTraffic),
             service.call(&caller, &GetSendTime),
             self.console.figures.soon(node),
@@ -230,7 +231,7 @@ impl wire::console_server::Console for Calls {
         let recall = Recall { topic, recall_handle };
         let recalled = self.console.service.call(&self.caller(ANSWER_WITHIN), &recall).await;
         let recalled = recalled.map_err(|refusal| refused(&refusal));
-        admin::note(&self.access, &asked, recalled.as_ref().err().map(Status::message));
+        operator::note(&self.access, &asked, recalled.as_ref().err().map(Status::message));
         Ok(Response::new(wire::RecallDelayedResponse { message_id: recalled? }))
     }
 
@@ -273,7 +274,7 @@ pub(super) fn refused(refusal: &Refusal) -> Status {
     let text = refusal.to_string();
     // The codes of the client API begin with those of HTTP.
     match i32::from(grpc::code(refusal)) / 100 {
-        401 => admin::refused(refusal),
+        401 => operator::refused(refusal),
         404 => Status::not_found(text),
         403 | 429 => Status::resource_exhausted(text),
         400..500 => Status::invalid_argument(text),

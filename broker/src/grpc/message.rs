@@ -199,12 +199,12 @@ pub(super) fn to_client(message: Record) -> v2::Message {
 }
 
 /// A topic or consumer group with this whole name.
-pub(crate) fn resource(name: &str) -> v2::Resource {
+pub(super) fn resource(name: &str) -> v2::Resource {
     v2::Resource { name: name.to_owned(), ..Default::default() }
 }
 
 /// A message of `topic` that was stored at `stored_ms`, and is in no queue yet.
-pub(crate) fn waiting(message: Record, topic: &str, stored_ms: u64) -> v2::Message {
+pub(super) fn waiting(message: Record, topic: &str, stored_ms: u64) -> v2::Message {
     let mut message = to_client(message);
     message.system_properties.get_or_insert_default().store_timestamp = Some(timestamp(stored_ms));
     message.topic = Some(resource(topic));
@@ -212,7 +212,7 @@ pub(crate) fn waiting(message: Record, topic: &str, stored_ms: u64) -> v2::Messa
 }
 
 /// A message in a queue of `topic`.
-pub(crate) fn placed(placed: Placed, topic: &v2::Resource) -> v2::Message {
+pub(super) fn placed(placed: Placed, topic: &v2::Resource) -> v2::Message {
     let Placed { message, queue_id, offset, stored_ms, is_dead_letter } = placed;
     let born_ms = message.born_ms.unwrap_or(stored_ms);
     let mut message = to_client(message);

@@ -1,11 +1,12 @@
 //! The gRPC protocol of RocketMQ 5, `apache.rocketmq.v2`: decode a request, call the service, encode the answer.
 //!
-//! Almost every error is a gRPC success with a status in its body, as clients expect.
+//! Almost every error is a gRPC success with a status in its body, as clients expect. Operators have a service of their own: `admin`.
 
+pub(crate) mod admin;
 mod codes;
 pub(crate) mod console;
 mod intake;
-pub(crate) mod message;
+mod message;
 mod messaging;
 mod receive;
 mod subscribe_lite;
@@ -14,4 +15,3 @@ mod telemetry;
 pub(crate) use self::codes::code;
 pub(crate) use self::intake::Intake;
 pub(crate) use self::messaging::MessagingService;
-pub(crate) use self::receive::filter;

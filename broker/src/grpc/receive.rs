@@ -83,7 +83,7 @@ pub(super) fn name(caller: &Caller, resource: Option<&v2::Resource>) -> String {
     names::in_namespace(namespace, &resource.name)
 }
 
-pub(crate) fn filter(expression: Option<&v2::FilterExpression>) -> Result<Filter, Refusal> {
+pub(super) fn filter(expression: Option<&v2::FilterExpression>) -> Result<Filter, Refusal> {
     let Some(expression) = expression else { return Ok(Filter::All) };
     let filter_type = match known::<v2::FilterType>("filter type", expression.r#type)? {
         v2::FilterType::Sql => FilterType::Sql,

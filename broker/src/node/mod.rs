@@ -15,6 +15,7 @@ pub(crate) mod traffic;
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use metrics::Label;
@@ -27,6 +28,7 @@ use raftmq_proto::raftmq::RouteTopic;
 use raftmq_proto::route::to_be_created;
 use raftmq_raft_store::GroupHandle;
 use raftmq_raft_store::Leadership;
+use raftmq_raft_store::ProposeError;
 use raftmq_raft_store::commit_log::ReadError;
 use raftmq_raft_store::state::StateStore;
 use tokio::sync::watch;
@@ -47,6 +49,7 @@ use crate::lanes::Lanes;
 use crate::log::Record;
 use crate::log::proposer::Proposer;
 use crate::metrics::Counters;
+use crate::refusal::Failure;
 use crate::refusal::Refusal;
 use crate::state;
 use crate::state::IndexEntry;
@@ -58,6 +61,10 @@ use crate::state::rules::Rules;
 /// Consumer groups without retries that RocketMQ's tools are shown: name servers keep a limited number of topics of all
 /// broker groups, and each of those has all consumer groups.
 const WITHOUT_RETRIES_MAX: usize = 1000;
+/// A new leader waits for this long for nodes that have not said who is connected to them.
+pub(crate) const INTRODUCED_WITHIN: Duration = Duration::from_secs(5);
+/// The same for all nodes. Those that live have been heard of by then.
+const HEARD_WITHIN: Duration = Duration::from_millis(300);
 
 /// A broker node, as its parts see it. Cheap to clone.
 #[derive(Clone)]
@@ -305,6 +312,25 @@ impl Node {
             if leadership.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }
+        }
+    }
+
+    /// Resolves when a new leader has been told of all clients.
+    pub(crate) async fn until_introduced(&self) -> Result<(), Failure> {
+        let term = self.leading_term().ok_or(Failure::Elsewhere(ProposeError::NotLeader))?;
+        let others = |with_silent: bool| {
+            let mut others = self.raft.members();
+            others.retain(|it| it.node_id != self.config.node_id && (with_silent || !it.silent));
+            Vec::from_iter(others.into_iter().map(|member| member.node_id))
+        };
+        let introduced = async {
+            // At first the leader may not have heard of all.
+            self.clients.until_introduced(term, &others(true), HEARD_WITHIN).await;
+            self.clients.until_introduced(term, &others(false), INTRODUCED_WITHIN).await;
+        };
+        tokio::select! {
+            () = introduced => Ok(()),
+            () = self.until_not_leading(term) => Err(Failure::Elsewhere(ProposeError::NotLeader)),
         }
     }
 

@@ -182,7 +182,6 @@ mod tests {
     use std::collections::VecDeque;
 
     use raftmq_listener::Listener;
-    use raftmq_proto::raftmq::admin_server::Admin;
     use raftmq_proto::raftmq::admin_server::AdminServer;
     use raftmq_proto::raftmq::name_server_server::NameServer;
     use raftmq_proto::raftmq::name_server_server::NameServerServer;
@@ -194,9 +193,10 @@ mod tests {
     use tonic::transport::Server;
 
     use super::*;
-    use crate::admin::AdminService;
     use crate::broker::assemble_alone;
     use crate::config::Config;
+    use crate::service::operator::OperatorService;
+    use crate::service::operator::Source;
     use crate::state::command::Command;
 
     /// A name server that knows these groups, each time the next ones.
@@ -271,7 +271,7 @@ mod tests {
         };
         let name_servers = vec![serve(vec![vec![other]]).await];
         let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
-        let node = AdminService::new(Node { config, ..node });
+        let node = OperatorService::new(Node { config, ..node }, Source::ThisNode);
         let mut describe = Request::new(wire::DescribeTopicRequest::default());
         describe.metadata_mut().insert(BROKER_GROUP_HEADER, "broker-b".parse().unwrap());
         let refused = node.describe_topic(describe).await.unwrap_err();
@@ -289,7 +289,7 @@ mod tests {
         let silent = wire::BrokerGroup { name: "broker-b".to_owned(), ..Default::default() };
         let name_servers = vec![serve(vec![vec![silent]]).await];
         let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
-        let node = AdminService::new(Node { config, ..node });
+        let node = OperatorService::new(Node { config, ..node }, Source::ThisNode);
         let delete = || Request::new(wire::DeleteTopicRequest { name: "t".to_owned() });
         let refused = node.delete_topic(delete()).await.unwrap_err();
         assert_eq!(refused.message(), "topic t is in broker group broker-b, which has no leader");
@@ -315,7 +315,7 @@ mod tests {
         }
         let listener = Listener::bind("127.0.0.1:0", None).await.unwrap();
         let leader_peer_address = listener.local_addr().unwrap().to_string();
-        let admin = AdminServer::new(AdminService::for_peers(taker));
+        let admin = AdminServer::new(OperatorService::new(taker, Source::PeerPort));
         let server = Server::builder().add_service(admin);
         tokio::spawn(server.serve_with_incoming(listener.into_incoming()));
         let other = wire::BrokerGroup { group_id, leader_peer_address, ..Default::default() };
@@ -324,7 +324,10 @@ mod tests {
         let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
         let node = Node { config, ..node };
         let create = wire::CreateTopicRequest { name: "t".to_owned(), ..Default::default() };
-        AdminService::new(node.clone()).create_topic(Request::new(create)).await.unwrap();
+        OperatorService::new(node.clone(), Source::ThisNode)
+            .create_topic(Request::new(create))
+            .await
+            .unwrap();
         assert!(node.state.read().topic("t").unwrap().is_here());
     }
 

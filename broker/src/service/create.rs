@@ -15,6 +15,7 @@ use serde::Deserialize;
 use serde::Serialize;
 
 use super::Service;
+use crate::admin::groups::ATTEMPTS_DEFAULT;
 use crate::call::Call;
 use crate::call::Caller;
 use crate::call::Failure;
@@ -28,8 +29,6 @@ use crate::state::Rejection;
 use crate::state::command::Command;
 use crate::state::definitions::DEFAULTS;
 
-/// Attempts of a group that does not say how many.
-pub(crate) const ATTEMPTS_DEFAULT: u32 = 17;
 /// With this many topics, no more topics and consumer groups are created automatically: a client that makes up names must
 /// not fill the memory of all nodes, and the routes that they send to name servers.
 const CREATED_MAX: usize = 100_000;

@@ -14,7 +14,6 @@ use std::time::Duration;
 use futures::StreamExt;
 use raftmq_env::sync::Mutex;
 use raftmq_raft_store::Leadership;
-use raftmq_raft_store::ProposeError;
 use serde::Deserialize;
 use serde::Serialize;
 use tokio::time::Instant;
@@ -34,10 +33,6 @@ use crate::node::clients::ClientKind;
 use crate::node::clients::Profile;
 use crate::node::clients::TopicFilter;
 
-/// A new leader waits for this long for nodes that have not said who is connected to them.
-const INTRODUCED_WITHIN: Duration = Duration::from_secs(5);
-/// The same for all nodes. Those that live have been heard of by then.
-const HEARD_WITHIN: Duration = Duration::from_millis(300);
 /// How long a node that stops waits for another leader, to tell it of its clients: if it led until now, the next leader
 /// waits for that.
 const LAST_WORDS_WITHIN: Duration = Duration::from_millis(200);
@@ -347,7 +342,7 @@ impl Call for Members {
     }
 
     async fn carry_out(&self, node: &Node, _: &Caller) -> Result<Vec<String>, Failure> {
-        until_introduced(node).await?;
+        node.until_introduced().await?;
         if node.clients.is_handed_out(&self.group) {
             return Err(Refusal::MixedGroup(self.group.clone()).into());
         }
@@ -372,7 +367,7 @@ impl Call for Connected {
     }
 
     async fn carry_out(&self, node: &Node, _: &Caller) -> Result<Self::Answer, Failure> {
-        until_introduced(node).await?;
+        node.until_introduced().await?;
         if self.producers {
             return Ok(node.clients.producers(&self.group));
         }
@@ -397,27 +392,8 @@ impl Call for GroupFilter {
     }
 
     async fn carry_out(&self, node: &Node, _: &Caller) -> Result<Option<TopicFilter>, Failure> {
-        until_introduced(node).await?;
+        node.until_introduced().await?;
         Ok(node.clients.filter(&self.group, &self.topic))
-    }
-}
-
-/// Resolves when a new leader has been told of all clients.
-pub(crate) async fn until_introduced(node: &Node) -> Result<(), Failure> {
-    let term = node.leading_term().ok_or(Failure::Elsewhere(ProposeError::NotLeader))?;
-    let others = |with_silent: bool| {
-        let mut others = node.raft.members();
-        others.retain(|it| it.node_id != node.config.node_id && (with_silent || !it.silent));
-        Vec::from_iter(others.into_iter().map(|member| member.node_id))
-    };
-    let introduced = async {
-        // At first the leader may not have heard of all.
-        node.clients.until_introduced(term, &others(true), HEARD_WITHIN).await;
-        node.clients.until_introduced(term, &others(false), INTRODUCED_WITHIN).await;
-    };
-    tokio::select! {
-        () = introduced => Ok(()),
-        () = node.until_not_leading(term) => Err(Failure::Elsewhere(ProposeError::NotLeader)),
     }
 }
 
@@ -431,6 +407,7 @@ mod tests {
 
     use super::*;
     use crate::broker::assemble_alone;
+    use crate::node::INTRODUCED_WITHIN;
     use crate::node::clients::ClientKind;
     use crate::node::clients::profile;
     use crate::node::notices::Notice;

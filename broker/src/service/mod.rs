@@ -6,10 +6,13 @@
 //! While there is no leader a call is held until one is known or its deadline is near. A call whose outcome got lost
 //! on the way is repeated (see [`Call`]), but not once [`LEADERS_LOST_MAX`] leaders were lost with it: it may be what
 //! ended them.
+//!
+//! The calls of operators have other rules: see [`operator`].
 
 pub(crate) mod access;
 pub(crate) mod create;
 pub(crate) mod members;
+pub(crate) mod operator;
 mod permissions;
 mod relay;
 pub(crate) mod traffic;

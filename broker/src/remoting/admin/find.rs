@@ -2,7 +2,6 @@
 
 use raftmq_proto::names;
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::raftmq::admin_server::Admin;
 use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::route::ClientQueue;

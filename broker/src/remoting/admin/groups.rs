@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::raftmq::admin_server::Admin;
 use raftmq_proto::raftmq::reset_offset_request::To;
 use raftmq_proto::raftmq::start::Kind;
 use raftmq_proto::remoting::Frame;
@@ -27,7 +26,6 @@ use super::queue;
 use super::stored_ms;
 use super::table;
 use super::topics::version;
-use crate::admin::note;
 use crate::admin::reading;
 use crate::call::Caller;
 use crate::call::Refusal;
@@ -43,6 +41,7 @@ use crate::remoting::codes::malformed;
 use crate::remoting::consume::stored;
 use crate::remoting::physical_offset::PhysicalOffset;
 use crate::service::members::Connected;
+use crate::service::operator::note;
 use crate::service::traffic::GetConsumed;
 use crate::state::Progress;
 use crate::state::Queue;

@@ -25,10 +25,11 @@ pub(super) use self::groups::reset_notice;
 use super::codes;
 use super::codes::Refused;
 use super::session::Session;
-use crate::admin::Guarded;
 use crate::call::Caller;
 use crate::log::clock;
 use crate::node::Node;
+use crate::service::operator::OperatorService;
+use crate::service::operator::Source;
 use crate::state;
 use crate::state::Queue;
 use crate::state::Topic;
@@ -143,8 +144,8 @@ fn table(entries: impl IntoIterator<Item = (Value, Value)>) -> String {
 }
 
 /// The calls of the admin port, with the permissions of this client.
-fn admin(session: &Session, caller: &Caller) -> Guarded {
-    Guarded::for_client(session.service.node.clone(), caller.access.clone())
+fn admin(session: &Session, caller: &Caller) -> OperatorService {
+    OperatorService::new(session.service.node.clone(), Source::Client(caller.access.clone()))
 }
 
 /// The answer to a request to delete something. The tools ask each broker name in turn, and only the first finds it.

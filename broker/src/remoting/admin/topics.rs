@@ -2,7 +2,6 @@
 
 use raftmq_proto::names;
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::raftmq::admin_server::Admin;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::route::BROKER_NAMES;
 use raftmq_proto::v2::MessageType;

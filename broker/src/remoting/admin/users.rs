@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::raftmq::admin_server::Admin;
 use raftmq_proto::remoting::Frame;
 use serde::Deserialize;
 use serde::Serialize;

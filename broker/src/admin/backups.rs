@@ -1,0 +1,45 @@
+//! What `raftmq backup` reads from a node.
+
+use raftmq_proto::raftmq as wire;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use super::change;
+use crate::node::Node;
+use crate::state::command::Command;
+
+/// An answer in parts.
+pub(crate) type Parts<T> = ReceiverStream<Result<T, Status>>;
+
+pub(crate) async fn begin(
+    node: &Node,
+    request: wire::BeginBackupRequest,
+) -> Result<wire::BackupSource, Status> {
+    if !request.at_leader && node.leading_term().is_some() {
+        return Err(Status::unavailable("this node leads, and a follower has more time"));
+    }
+    node.raft.begin_backup().await.map_err(Status::unavailable)
+}
+
+pub(crate) async fn read_file(
+    node: &Node,
+    request: wire::ReadSnapshotFileRequest,
+) -> Result<Parts<wire::SnapshotFileChunk>, Status> {
+    node.raft.read_backup_file(&request)
+}
+
+pub(crate) async fn read_log(
+    node: &Node,
+    request: wire::ReadLogRequest,
+) -> Result<Parts<wire::LogChunk>, Status> {
+    node.raft.read_backup_log(request)
+}
+
+pub(crate) async fn note(
+    node: &Node,
+    request: wire::NoteBackupRequest,
+) -> Result<wire::NoteBackupResponse, Status> {
+    let backup = wire::NoteBackup { group_id: node.raft.group_id(), begun_ms: request.begun_ms };
+    change(node, &Command::NoteBackup(backup)).await?;
+    Ok(wire::NoteBackupResponse {})
+}

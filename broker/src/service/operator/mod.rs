@@ -1,0 +1,370 @@
+//! The way in for operators, whatever protocol they speak: access control, the node that is responsible, and the audit log.
+//!
+//! Any node takes any call of the [`table`]. Changes go to the leader, and so do reads, unless only the asked node is meant; a
+//! call may also be about another broker group. Between nodes they are calls of the gRPC service `Admin`, on the peer port.
+//! Unlike the calls of clients they are never repeated.
+//!
+//! Not here: which permission a call needs (`permissions`), and what it does (`admin`).
+
+mod table;
+
+use std::error::Error as _;
+use std::fmt;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use raftmq_listener::Caller as Connection;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_proto::route::BROKER_GROUP_HEADER;
+use raftmq_proto::route::MISSING_HEADER;
+use raftmq_proto::signature::Signed;
+use raftmq_raft_store::Leadership;
+use raftmq_raft_store::ProposeError;
+use tonic::Code;
+use tonic::ConnectError;
+use tonic::Request;
+use tonic::Response;
+use tonic::Status;
+
+pub(crate) use self::table::operator_calls;
+use crate::admin::no_outcome;
+use crate::background::definitions;
+use crate::call::Access;
+use crate::call::Refusal;
+use crate::call::RequestName;
+use crate::call::Subject;
+use crate::node::Node;
+use crate::node::peers::ToBrokerGroup;
+use crate::state::definitions::Kind;
+
+/// Bytes of a relayed answer.
+const ANSWER_BYTES_MAX: usize = 64 << 20;
+/// Longest wait for a leader before a change is refused.
+const LEADER_WAIT: Duration = Duration::from_secs(5);
+
+pub(crate) type Answer<T> = Result<Response<T>, Status>;
+/// Another node.
+type Other = AdminClient<ToBrokerGroup>;
+type CarryOut<R, A> = fn(&Node, R) -> BoxFuture<'_, Result<A, Status>>;
+
+/// Takes the calls of operators: it has a method for each row of the table.
+#[derive(Clone)]
+pub(crate) struct OperatorService {
+    node: Node,
+    source: Source,
+}
+
+/// Where calls come from.
+#[derive(Clone)]
+pub(crate) enum Source {
+    /// Each request is signed.
+    AdminPort,
+    /// A client that was authenticated in another protocol.
+    Client(Access),
+    /// Another node has admitted them. They are not passed on again in this broker group.
+    PeerPort,
+    /// They need no permission.
+    ThisNode,
+}
+
+/// Where a call is carried out.
+#[derive(Clone, Copy)]
+enum At {
+    Leader,
+    /// At the leader, once it sees everything that was acknowledged before.
+    ConfirmedLeader,
+    /// `Here` if the request says so, otherwise `ConfirmedLeader`.
+    HereIf(bool),
+    /// At the node with this id.
+    Member(u64),
+    /// At this node; at the leader of another broker group if it is about that.
+    AnyMember,
+    /// At this node, which must be in the broker group that it is about.
+    Here,
+    /// At this node, whatever broker group it names.
+    Anywhere,
+}
+
+/// A row of the table, for one request `R` with the answer `A`.
+struct Row<R, A> {
+    name: &'static str,
+    subject: fn(&R) -> Subject<'_>,
+    at: At,
+    feature_level: u32,
+    /// Makes the same call at another node.
+    relay: fn(Other, Request<R>) -> BoxFuture<'static, Answer<A>>,
+    carry_out: CarryOut<R, A>,
+    /// What other broker groups are told of, by its name.
+    tells: Option<(Kind, String)>,
+}
+
+impl<R, A> Row<R, A> {
+    /// One that says no more than what it does.
+    fn new(name: &'static str, carry_out: CarryOut<R, A>) -> Self {
+        Self {
+            name,
+            subject: |_| Subject::default(),
+            at: At::Anywhere,
+            feature_level: 0,
+            relay: |_, _| unreachable!("every node carries it out itself"),
+            carry_out,
+            tells: None,
+        }
+    }
+}
+
+impl OperatorService {
+    pub(crate) fn new(node: Node, source: Source) -> Self {
+        Self { node, source }
+    }
+
+    /// Admits a call, has it carried out by the responsible node, and notes what was changed.
+    fn call<R, A>(&self, row: Row<R, A>, mut request: Request<R>) -> BoxFuture<'_, Answer<A>>
+    where
+        R: fmt::Debug + Send + Sync + 'static,
+        A: Send + 'static,
+    {
+        Box::pin(async move {
+            let access = self.admit(&row, &request).await?;
+            let Some(access) = access.filter(|access| access.request.is_change()) else {
+                return self.carry_out(row, request).await;
+            };
+            let (service, asked) = (self.clone(), format!("{:?}", request.get_ref()));
+            // A change is made and noted also when the operator no longer waits: a topic that is only half moved to another
+            // broker group takes no messages, and nobody may change something without a trace. With a timeout the leader
+            // would stop in the middle.
+            request.metadata_mut().remove("grpc-timeout");
+            let made = raftmq_env::task::spawn(async move {
+                let answer = service.carry_out(row, request).await;
+                note(&access, &asked, answer.as_ref().err().map(Status::message));
+                answer
+            });
+            made.await.map_err(|error| Status::internal(error.to_string()))?
+        })
+    }
+
+    /// Checks whether the operator may do this. Returns who it is; `None` for a node.
+    async fn admit<R, A>(
+        &self,
+        row: &Row<R, A>,
+        request: &Request<R>,
+    ) -> Result<Option<Access>, Status> {
+        let name = RequestName::Method(row.name);
+        let access = match &self.source {
+            Source::PeerPort | Source::ThisNode => return Ok(None),
+            Source::Client(client) => Access { request: name, ..client.clone() },
+            Source::AdminPort => {
+                let connection = request.extensions().get::<Connection>();
+                let from = connection.map_or(Access::default().from, |it| it.address.ip());
+                if row.name == "create_user" && self.is_first(from).await {
+                    return Ok(Some(Access { from, request: name, ..Access::default() }));
+                }
+                let signed = || Signed::of_headers(request.metadata().as_ref());
+                self.node.authenticate(name, from, signed).map_err(|it| refused(&it))?
+            }
+        };
+        self.node.allow(&access, (row.subject)(request.get_ref())).map_err(|it| refused(&it))?;
+        Ok(Some(access))
+    }
+
+    /// Whether a user can be created without signing in: only from this machine, while there is no super user.
+    async fn is_first(&self, from: IpAddr) -> bool {
+        if !from.to_canonical().is_loopback() || self.node.rules.borrow().has_super_user() {
+            return false;
+        }
+        // This node may not have applied yet what the leader has.
+        let own = Self::new(self.node.clone(), Source::ThisNode);
+        let listed = own.list_users(Request::new(wire::ListUsersRequest::default())).await;
+        let is_super = |user: &wire::User| user.is_super && !user.disabled;
+        listed.is_ok_and(|listed| !listed.get_ref().users.iter().any(is_super))
+    }
+
+    /// Carries out a call here, or passes it on to the node that is responsible.
+    async fn carry_out<R, A>(&self, row: Row<R, A>, request: Request<R>) -> Answer<A> {
+        let (node, own) = (&self.node, &self.node.config.group);
+        let named = raftmq_proto::header(request.metadata(), BROKER_GROUP_HEADER).to_owned();
+        let is_foreign = !named.is_empty() && named != *own;
+        let other = match row.at {
+            At::Anywhere => None,
+            // The operator's next address may be there.
+            At::Here | At::HereIf(true) | At::Member(_) if is_foreign => {
+                let text = format!(
+                    "this node belongs to broker group {own}: ask a node of {named} (--admin)"
+                );
+                return Err(Status::unavailable(text));
+            }
+            _ if is_foreign => {
+                let leader = self.leader_of(&named, row.feature_level).await?;
+                let answer = relayed(row.name, (row.relay)(leader, request).await);
+                return answer.map_err(|error| of_broker_group(&named, error));
+            }
+            At::Here | At::HereIf(true) | At::AnyMember => None,
+            At::Member(node_id) => self.elsewhere(node_id)?,
+            At::Leader | At::ConfirmedLeader | At::HereIf(false) => self.leader_elsewhere().await?,
+        };
+        // Before it is passed on: an older leader would ignore the fields that it does not know.
+        node.raft.require_feature_level(row.feature_level).map_err(no_outcome)?;
+        if let Some(other) = other {
+            return relayed(row.name, (row.relay)(other, request).await);
+        }
+        if matches!(row.at, At::ConfirmedLeader | At::HereIf(false)) {
+            node.raft.confirm_leadership().await.map_err(Status::unavailable)?;
+        }
+        let mut response = Response::new((row.carry_out)(node, request.into_inner()).await?);
+        if let Some((kind, name)) = row.tells {
+            let missing = definitions::spread(node, kind, &name).await.join(",");
+            if let (false, Ok(missing)) = (missing.is_empty(), missing.parse()) {
+                response.metadata_mut().insert(MISSING_HEADER, missing);
+            }
+        }
+        Ok(response)
+    }
+
+    /// The leader of another broker group, which needs this feature level.
+    async fn leader_of(&self, name: &str, needed: u32) -> Result<Other, Status> {
+        let others = self.node.other_broker_groups(Default::default()).await;
+        let others = others.map_err(Status::failed_precondition)?;
+        let group = others.iter().find(|group| group.name == name);
+        // An earlier version would ignore the fields that it does not know.
+        if needed > 0 && group.is_some_and(|group| group.definitions.is_none()) {
+            return Err(no_outcome(ProposeError::NotYet { needed, level: 0 }));
+        }
+        let leader = group.and_then(|group| self.node.to_leader(group)).ok_or_else(|| {
+            Status::unavailable(format!("no name server knows the leader of broker group {name}"))
+        })?;
+        Ok(AdminClient::new(leader).max_decoding_message_size(ANSWER_BYTES_MAX))
+    }
+
+    /// Waits until a leader is known; `None` when it is this node.
+    async fn leader_elsewhere(&self) -> Result<Option<Other>, Status> {
+        let mut leadership = self.node.leadership.clone();
+        let known = leadership.wait_for(|known| *known != Leadership::None);
+        let address = match tokio::time::timeout(LEADER_WAIT, known).await {
+            Ok(Ok(known)) => match &*known {
+                Leadership::Remote { peer_address, .. } => peer_address.clone(),
+                Leadership::Local { .. } | Leadership::None => return Ok(None),
+            },
+            Ok(Err(_)) | Err(_) => {
+                let text = "the group has no leader: a majority of its nodes must be up";
+                return Err(Status::unavailable(text));
+            }
+        };
+        if matches!(self.source, Source::PeerPort) {
+            return Err(Status::unavailable("leadership has just moved: try again"));
+        }
+        let leader = self.node.to_peer(&address).ok_or_else(|| {
+            Status::unavailable(format!("the leader's address {address:?} is invalid"))
+        })?;
+        Ok(Some(AdminClient::new(leader).max_decoding_message_size(ANSWER_BYTES_MAX)))
+    }
+
+    /// A node of the group, by its id; `None` when it is this one.
+    fn elsewhere(&self, node_id: u64) -> Result<Option<Other>, Status> {
+        if node_id == self.node.config.node_id {
+            return Ok(None);
+        }
+        let member = self.node.raft.members().into_iter().find(|it| it.node_id == node_id);
+        let member = member.filter(|_| !matches!(self.source, Source::PeerPort));
+        let other = member.and_then(|member| self.node.to_peer(&member.peer_address));
+        let unknown = || Status::not_found(format!("node {node_id} is not a member of the group"));
+        Ok(Some(AdminClient::new(other.ok_or_else(unknown)?)))
+    }
+}
+
+/// Names the broker group that cannot be asked now. Otherwise an operator would think that it is the group of this node.
+fn of_broker_group(name: &str, error: Status) -> Status {
+    match error.code() {
+        Code::Unavailable => {
+            Status::unavailable(format!("broker group {name}: {}", error.message()))
+        }
+        _ => error,
+    }
+}
+
+/// What another node answered to a call. If the connection broke instead, or that node hangs, nobody knows whether it made
+/// a change.
+fn relayed<T>(call: &'static str, answer: Answer<T>) -> Answer<T> {
+    let status = match answer {
+        // What the other node itself says has no source.
+        Err(status) if status.source().is_some() => status,
+        told => return told,
+    };
+    let mut causes = std::iter::successors(status.source(), |&error| error.source());
+    if let Some(error) = causes.find(|error| error.is::<ConnectError>()) {
+        let text = format!("the responsible node cannot be reached: {error}");
+        return Err(Status::unavailable(text));
+    }
+    if RequestName::Method(call).is_change() {
+        let text = "the responsible node stopped answering: before you try again, check whether a \
+                    change was made";
+        return Err(Status::unknown(text));
+    }
+    Err(Status::unavailable("the responsible node stopped answering: try again"))
+}
+
+/// Why an operator was not admitted.
+pub(crate) fn refused(refusal: &Refusal) -> Status {
+    let text = refusal.to_string();
+    match refusal {
+        Refusal::NotAllowed { .. } | Refusal::NotSuper(_) => Status::permission_denied(text),
+        _ => Status::unauthenticated(text),
+    }
+}
+
+/// Notes in the audit log what an operator changed, or why the request failed: a change may have been made all the same.
+pub(crate) fn note(access: &Access, asked: &str, reason: Option<&str>) {
+    let Access { user, from, request, .. } = access;
+    let user = user.as_deref().unwrap_or("nobody");
+    match reason {
+        None => tracing::info!(target: "audit", user, %from, %request, asked, "done"),
+        Some(reason) => {
+            tracing::info!(target: "audit", user, %from, %request, asked, reason, "failed");
+        }
+    }
+}
+
+#[cfg(all(test, not(feature = "simulation")))]
+mod tests {
+    use futures::FutureExt;
+    use raftmq_listener::Listener;
+    use raftmq_proto::raftmq::admin_server::AdminServer;
+    use tokio::sync::watch;
+    use tonic::transport::Server;
+
+    use super::*;
+    use crate::broker::assemble_alone;
+
+    #[test]
+    fn a_change_may_have_been_made_when_the_other_node_stopped_answering() {
+        let after = |call, status| relayed::<()>(call, Err(status)).unwrap_err();
+        let broken = || Status::from_error(std::io::Error::other("connection reset").into());
+        assert_eq!(after("create_topic", broken()).code(), Code::Unknown);
+        assert_eq!(after("describe_topic", broken()).code(), Code::Unavailable);
+        let told = after("create_topic", Status::unavailable("no leader"));
+        assert_eq!((told.code(), told.message()), (Code::Unavailable, "no leader"));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_change_is_made_although_its_operator_no_longer_waits() {
+        let (node, raft, _directory) = assemble_alone().await;
+        let listener = Listener::bind("127.0.0.1:0", None).await.unwrap();
+        let peer_address = listener.local_addr().unwrap().to_string();
+        let leader = AdminServer::new(OperatorService::new(node.clone(), Source::PeerPort));
+        let server = Server::builder().add_service(leader);
+        tokio::spawn(server.serve_with_incoming(listener.into_incoming()));
+        let known = Leadership::Remote { term: 1, node_id: 2, peer_address };
+        let (_leaders, leadership) = watch::channel(known);
+        let follower = OperatorService::new(Node { leadership, ..node.clone() }, Source::AdminPort);
+        let create = wire::CreateTopicRequest { name: "t".to_owned(), ..Default::default() };
+        let mut create = Request::new(create);
+        // The leader first has to be elected, which takes longer.
+        create.set_timeout(Duration::from_millis(1));
+        assert!(follower.create_topic(create).now_or_never().is_none());
+        let created = node.until_applied(|state| state.topic("t").map(|topic| topic.record.id));
+        let created = tokio::time::timeout(Duration::from_secs(30), created).await;
+        created.expect("the leader gave it up");
+        raft.shutdown().await;
+    }
+}
