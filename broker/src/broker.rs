@@ -23,9 +23,9 @@ use raftmq_proto::raftmq::relay_server::RelayServer;
 use raftmq_proto::remoting::route::PORT_STEP;
 use raftmq_proto::route::BROKER_NAMES;
 use raftmq_proto::v2::messaging_service_server::MessagingServiceServer;
-use raftmq_raft_store::GroupConfig;
-use raftmq_raft_store::GroupEnd;
 use raftmq_raft_store::Leadership;
+use raftmq_raft_store::RaftConfig;
+use raftmq_raft_store::RaftEnd;
 use raftmq_raft_store::RaftGroup;
 use raftmq_raft_store::apply::Apply;
 use raftmq_raft_store::commit_log::FatalHandler;
@@ -97,9 +97,9 @@ pub enum StartError {
     /// The certificate.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The data or the group.
+    /// The data or the broker group.
     #[error(transparent)]
-    Group(#[from] raftmq_raft_store::StartError),
+    Raft(#[from] raftmq_raft_store::StartError),
 }
 
 /// A running broker node.
@@ -225,7 +225,7 @@ impl Broker {
     }
 
     /// Resolves when the node has ended by itself, with the reason. The process must end then.
-    pub async fn failed(&self) -> GroupEnd {
+    pub async fn failed(&self) -> RaftEnd {
         self.node.raft.failed().await
     }
 
@@ -257,7 +257,7 @@ pub(crate) async fn assemble(
     let applier = Applier::new(state.clone(), waker(state.clone(), lanes.clone(), pulls.clone()));
     let (metadata, next_due) = (applier.metadata(), applier.next_due());
     let rules = applier.rules();
-    let raft = RaftGroup::start(group_config(&config, on_fatal), machine(applier)).await?;
+    let raft = RaftGroup::start(raft_config(&config, on_fatal), machine(applier)).await?;
     let proposer = Proposer::start(raft.handle(), state.clone());
     let memory = Arc::new(Memory::default());
     let node = Node {
@@ -304,16 +304,16 @@ fn waker(state: Arc<SharedState>, lanes: Arc<Lanes>, pulls: Arc<WaitingPulls>) -
 
 /// What the nodes of a group do for each other's clients and operators, and its leader for other groups.
 pub(crate) fn for_peers(node: &Node) -> Routes {
-    let only_own_group = OnlyOwnBrokerGroup { node: node.clone(), keeps_connections: true };
+    let only_own = OnlyOwnBrokerGroup { node: node.clone(), keeps_connections: true };
     let relay = RelayServer::new(RelayService::new(node.clone()))
         .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
     let admin = AdminServer::new(OperatorService::new(node.clone(), Source::PeerPort));
     let definitions = DefinitionsServer::new(DefinitionsService(node.clone()));
     // The leaders of all other groups may connect for these: too many to keep.
-    let others = OnlyOwnBrokerGroup { keeps_connections: false, ..only_own_group.clone() };
+    let others = OnlyOwnBrokerGroup { keeps_connections: false, ..only_own.clone() };
     let definitions = InterceptedService::new(definitions, others);
-    Routes::new(net::of_this_node(InterceptedService::new(relay, only_own_group.clone())))
-        .add_service(net::of_this_node(InterceptedService::new(admin, only_own_group)))
+    Routes::new(net::of_this_node(InterceptedService::new(relay, only_own.clone())))
+        .add_service(net::of_this_node(InterceptedService::new(admin, only_own)))
         .add_service(net::of_this_node(definitions))
 }
 
@@ -371,12 +371,12 @@ impl BusyThread {
     }
 }
 
-fn group_config(config: &Config, on_fatal: FatalHandler) -> GroupConfig {
+fn raft_config(config: &Config, on_fatal: FatalHandler) -> RaftConfig {
     let members =
         config.members.iter().map(|member| (member.node_id, member.peer_address.clone())).collect();
-    GroupConfig {
+    RaftConfig {
         cluster: config.cluster.clone(),
-        group: config.group.clone(),
+        group: config.broker_group.clone(),
         node_id: config.node_id,
         directory: config.data_dir.clone(),
         members,

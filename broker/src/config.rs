@@ -23,7 +23,7 @@ pub struct Config {
     /// Name of the cluster all groups belong to; the label `cluster` of every metric.
     pub cluster: String,
     /// Name of the broker group, for example `broker-a`.
-    pub group: String,
+    pub broker_group: String,
     /// Number of this node within its group, 1 or more, never given to another node.
     pub node_id: u64,
     /// Directory that holds everything durable of this node.
@@ -146,7 +146,7 @@ impl Config {
     pub fn single(data_dir: PathBuf) -> Self {
         Self {
             cluster: "DefaultCluster".to_owned(),
-            group: "broker-a".to_owned(),
+            broker_group: "broker-a".to_owned(),
             node_id: 1,
             data_dir,
             members: vec![Member { node_id: 1, peer_address: "127.0.0.1:8082".to_owned() }],
@@ -251,6 +251,6 @@ impl Config {
 
     /// The name this node has as a broker in routes: `<group>-<node id>`.
     pub fn broker_name(&self) -> String {
-        format!("{}-{}", self.group, self.node_id)
+        format!("{}-{}", self.broker_group, self.node_id)
     }
 }

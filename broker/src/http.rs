@@ -75,7 +75,9 @@ async fn ready(State(sources): State<Sources>) -> (StatusCode, String) {
         return (StatusCode::SERVICE_UNAVAILABLE, not_ready);
     }
     match &*sources.node.leadership.borrow() {
-        Leadership::None => (StatusCode::SERVICE_UNAVAILABLE, "the group has no leader".to_owned()),
+        Leadership::None => {
+            (StatusCode::SERVICE_UNAVAILABLE, "the broker group has no leader".to_owned())
+        }
         Leadership::Local { term } => (StatusCode::OK, format!("leading in term {term}")),
         Leadership::Remote { node_id, term, .. } => {
             (StatusCode::OK, format!("following node {node_id} in term {term}"))
@@ -86,9 +88,9 @@ async fn ready(State(sources): State<Sources>) -> (StatusCode, String) {
 async fn started(State(sources): State<Sources>) -> (StatusCode, String) {
     let status = sources.node.raft.status();
     if status.term > 0 && status.membership != "none" {
-        (StatusCode::OK, format!("a {} of the group", status.membership))
+        (StatusCode::OK, format!("a {} of the broker group", status.membership))
     } else {
-        let text = format!("not a member of the group yet: {}", status.trouble);
+        let text = format!("not a member of the broker group yet: {}", status.trouble);
         (StatusCode::SERVICE_UNAVAILABLE, text)
     }
 }

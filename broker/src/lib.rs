@@ -57,5 +57,5 @@ pub use config::Tls;
 pub use end::end_process;
 pub use end::flush_log_at_end;
 pub use raftmq_env::DamagedTables;
-pub use raftmq_raft_store::GroupEnd;
+pub use raftmq_raft_store::RaftEnd;
 pub use state::command;

@@ -19,8 +19,8 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::MessageType;
 use raftmq_proto::v2;
 use raftmq_proto::v2::messaging_service_server::MessagingService as Messaging;
-use raftmq_raft_store::GroupHandle;
 use raftmq_raft_store::RaftGroup;
+use raftmq_raft_store::RaftHandle;
 use raftmq_raft_store::apply::Apply;
 use raftmq_raft_store::commit_log::FatalHandler;
 use tokio_util::sync::CancellationToken;
@@ -170,7 +170,7 @@ impl SimulatedBroker {
     }
 
     /// The node's part in its group.
-    pub fn group(&self) -> GroupHandle {
+    pub fn raft(&self) -> RaftHandle {
         self.raft.handle()
     }
 

@@ -53,7 +53,7 @@ async fn nodes_with_certificates_are_a_group_and_strangers_stay_outside() {
     let tls = Tls::Files { certificate, key, ca };
     // Another group, which is asked for routes as name servers are.
     let other = Cluster::start_with(1, |config| {
-        config.group = "broker-b".to_owned();
+        config.broker_group = "broker-b".to_owned();
         (config.tls, config.plaintext) = (tls.clone(), Some(Plaintext::Nobody));
     });
     let other = other.await;

@@ -105,9 +105,9 @@ struct Clusters {
 /// (`h`), properties (`i`), and whether they are a batch (`m`).
 ///
 /// Each field has one letter: `raftmq_proto::remoting::codes::SEND_MESSAGE_V2`.
-pub fn send(code: i32, group: &str, topic: &str, queue: &Queue) -> Frame {
+pub fn send(code: i32, producer_group: &str, topic: &str, queue: &Queue) -> Frame {
     Frame::request(code)
-        .with("a", group)
+        .with("a", producer_group)
         .with("b", topic)
         .with("c", "TBW102")
         .with("d", 4)

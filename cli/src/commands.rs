@@ -52,7 +52,7 @@ impl AdminArgs {
     pub fn admin(&self) -> Admin {
         let admin = Admin::new(addresses(&self.admin));
         match &self.broker_group {
-            Some(name) => admin.of_group(name),
+            Some(name) => admin.of_broker_group(name),
             None => admin,
         }
     }

@@ -134,7 +134,7 @@ impl From<AdminError> for Failure {
                 (Exit::Failed, Some(SIGN_IN))
             }
             AdminError::Refused { code, .. } => (refusal_exit(*code), None),
-            AdminError::Address(_) | AdminError::Group(_) => (Exit::Usage, None),
+            AdminError::Address(_) | AdminError::BrokerGroup(_) => (Exit::Usage, None),
         };
         Failure { hint: hint.map(str::to_owned), ..Failure::new(exit, error) }
     }

@@ -208,7 +208,7 @@ pub fn assignments(
 }
 
 /// The broker group of a broker, whose name is `<group>-<node id>`.
-pub fn group_of(broker_name: &str) -> &str {
+pub fn broker_group_of(broker_name: &str) -> &str {
     broker_name.rsplit_once('-').map_or(broker_name, |(group, _)| group)
 }
 
@@ -454,8 +454,8 @@ mod tests {
 
     #[test]
     fn a_broker_name_begins_with_its_broker_group() {
-        assert_eq!(group_of("broker-a-12"), "broker-a");
-        assert_eq!(group_of("broker"), "broker", "of another server");
+        assert_eq!(broker_group_of("broker-a-12"), "broker-a");
+        assert_eq!(broker_group_of("broker"), "broker", "of another server");
     }
 
     #[test]

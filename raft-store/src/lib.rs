@@ -1,7 +1,7 @@
 //! The replicated commit log of one broker group: bytes, indexes and terms.
 //!
 //! ```text
-//!   GroupHandle::propose --> openraft --> log_store --> commit_log (segments, group commit)
+//!   RaftHandle::propose --> openraft --> log_store --> commit_log (segments, group commit)
 //!                               |  \
 //!                               |   network --> the other nodes
 //!                               v
@@ -35,13 +35,13 @@ mod types;
 pub use commit_log::FlushMode;
 pub use group::Added;
 pub use group::ChangeError;
-pub use group::GroupConfig;
-pub use group::GroupEnd;
-pub use group::GroupHandle;
 pub use group::Leadership;
 pub use group::MemberInfo;
 pub use group::ProposeError;
+pub use group::RaftConfig;
+pub use group::RaftEnd;
 pub use group::RaftGroup;
+pub use group::RaftHandle;
 pub use group::RecordPlace;
 pub use group::StartError;
 pub use start_clock::ahead_ms;

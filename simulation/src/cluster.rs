@@ -135,14 +135,14 @@ impl Cluster {
         let Some((_, leader)) = self.leader().and_then(|leader| self.node(leader)) else {
             return false;
         };
-        let members = leader.group().members();
-        let applied = leader.group().status().applied_index;
+        let members = leader.raft().members();
+        let applied = leader.raft().status().applied_index;
         let mut all = true;
         for node_id in self.ids() {
             // A node that catches up takes itself for what it once was.
             let votes = members.iter().any(|member| member.node_id == node_id && member.voter)
                 && self.node(node_id).is_some_and(|(_, broker)| {
-                    broker.group().status().applied_index + CAUGHT_UP_ENTRIES >= applied
+                    broker.raft().status().applied_index + CAUGHT_UP_ENTRIES >= applied
                 });
             self.slot(node_id).votes |= votes;
             all &= votes;
@@ -178,7 +178,7 @@ impl Cluster {
         let mut first = None;
         self.ids().all(|node_id| {
             let Some((_, broker)) = self.node(node_id) else { return false };
-            let status = broker.group().status();
+            let status = broker.raft().status();
             let mind = (status.applied_index, status.state_hash, status.last_log_index);
             status.membership == "voter" && *first.get_or_insert(mind) == mind
         })
@@ -262,13 +262,13 @@ impl Cluster {
         if let Some(left) = left {
             left.check(node_id, &broker);
         }
-        self.checks.status(process, &broker.group().status());
+        self.checks.status(process, &broker.raft().status());
         let broker = Arc::new(broker);
         self.slot(node_id).broker = Some(broker.clone());
         tokio::spawn(process.run(watch(self.clone(), process.clone(), broker.clone())));
         let ending = process.clone();
         tokio::spawn(process.run(async move {
-            let why = broker.group().failed().await.to_string();
+            let why = broker.raft().failed().await.to_string();
             // The product's process ends then, as it must when its disk does not do its part.
             if why.contains(FAILED_FLUSH) || why.contains(FULL_DISK) {
                 ending.kill(&format!("its Raft has ended: {why}"));
@@ -289,7 +289,7 @@ struct Left {
 
 impl Left {
     fn check(&self, node_id: u64, broker: &SimulatedBroker) {
-        let group = broker.group();
+        let group = broker.raft();
         // Somebody new has promised nothing. The group takes it in as such.
         if group.status().volume_id != self.volume_id {
             return;
@@ -382,7 +382,7 @@ async fn watch(cluster: Arc<Cluster>, process: Process, broker: Arc<SimulatedBro
     // Not all at the same moment.
     tokio::time::sleep(draw().micros(0, 50_000)).await;
     loop {
-        cluster.checks.status(&process, &broker.group().status());
+        cluster.checks.status(&process, &broker.raft().status());
         tokio::time::sleep(LOOK_INTERVAL).await;
     }
 }

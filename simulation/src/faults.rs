@@ -257,7 +257,7 @@ async fn happen(cluster: &Cluster, fault: Fault) {
 /// Asks a node to hand leadership over, if it leads.
 async fn transfer(cluster: &Cluster, from: u64, to: Option<u64>) {
     if let Some((process, broker)) = cluster.node(from) {
-        let group = broker.group();
+        let group = broker.raft();
         let hand_over = process.run(async move { group.transfer_leader(to).await });
         // A refusal is an outcome like any other.
         let _ = tokio::time::timeout(Duration::from_secs(6), hand_over).await;
@@ -305,7 +305,7 @@ async fn forgotten(cluster: &Cluster, index: u64, patience: Duration) {
     while Instant::now() < until {
         let first = |node_id| {
             let (_, broker) = cluster.node(node_id)?;
-            Some(broker.group().status().raft_first_index)
+            Some(broker.raft().status().raft_first_index)
         };
         if cluster.ids().all(|node_id| first(node_id) > Some(index)) {
             return;
@@ -322,7 +322,7 @@ async fn forgotten(cluster: &Cluster, index: u64, patience: Duration) {
 async fn rejoined(cluster: &Cluster) {
     if !settled(cluster, REJOIN).await {
         let state = |node_id| {
-            let status = cluster.node(node_id)?.1.group().status();
+            let status = cluster.node(node_id)?.1.raft().status();
             Some((status.membership, status.applied_index))
         };
         let states: Vec<_> = cluster.ids().map(state).collect();
@@ -454,7 +454,7 @@ async fn slow_snapshots(cluster: &Cluster) {
     };
     slow(11_000_000);
     let nodes = cluster.ids().filter_map(|node_id| cluster.node(node_id));
-    let newest = nodes.map(|(_, broker)| broker.group().status().last_log_index).max();
+    let newest = nodes.map(|(_, broker)| broker.raft().status().last_log_index).max();
     forgotten(cluster, newest.unwrap_or(0), 4 * TRIM).await;
     slow(0);
 }
@@ -488,7 +488,7 @@ async fn slow_reads(cluster: &Cluster, follower: u64) {
     };
     slow(50_000, 3_000_000);
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let group = broker.group();
+    let group = broker.raft();
     tokio::spawn(process.run(async move { group.snapshot().await }));
     tokio::time::sleep(Duration::from_secs(15)).await;
     slow(0, 0);

@@ -221,7 +221,7 @@ impl Progress {
         if !self.cluster.agrees() {
             let says = |node_id| {
                 let (_, broker) = self.cluster.node(node_id)?;
-                let status = broker.group().status();
+                let status = broker.raft().status();
                 Some((status.role, status.membership, status.applied_index, status.last_log_index))
             };
             let nodes: Vec<_> = self.cluster.ids().map(says).collect();

@@ -39,7 +39,10 @@ pub(crate) async fn note(
     node: &Node,
     request: wire::NoteBackupRequest,
 ) -> Result<wire::NoteBackupResponse, Status> {
-    let backup = wire::NoteBackup { group_id: node.raft.group_id(), begun_ms: request.begun_ms };
+    let backup = wire::NoteBackup {
+        broker_group_id: node.raft.broker_group_id(),
+        begun_ms: request.begun_ms,
+    };
     change(node, &Command::NoteBackup(backup)).await?;
     Ok(wire::NoteBackupResponse {})
 }

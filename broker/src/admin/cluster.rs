@@ -43,7 +43,7 @@ pub(crate) async fn status(
         let disk_bytes = status.as_ref().map_or(0, |status| status.disk_total_bytes);
         wire::MemberStatus {
             node_id: member.node_id,
-            broker_name: format!("{}-{}", node.config.group, member.node_id),
+            broker_name: format!("{}-{}", node.config.broker_group, member.node_id),
             peer_address: member.peer_address,
             unreachable,
             status,
@@ -57,16 +57,16 @@ pub(crate) async fn status(
     note_lag(&mut members);
     Ok(wire::ClusterStatusResponse {
         cluster: node.config.cluster.clone(),
-        group: node.config.group.clone(),
+        group: node.config.broker_group.clone(),
         members,
         voter_count,
-        group_id: node.raft.group_id(),
+        group_id: node.raft.broker_group_id(),
         feature_level: node.raft.feature_level(),
     })
 }
 
 /// This group, and those that name servers know besides.
-pub(crate) async fn groups(
+pub(crate) async fn broker_groups(
     node: &Node,
     _: wire::ListBrokerGroupsRequest,
 ) -> Result<wire::ListClusterResponse, Status> {

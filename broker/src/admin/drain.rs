@@ -171,10 +171,10 @@ async fn move_topic(
 }
 
 /// Notes which group stores a topic.
-async fn note(node: &Node, topic_id: u32, to_group_id: u64) -> Result<(), Status> {
+async fn note(node: &Node, topic_id: u32, to_broker_group_id: u64) -> Result<(), Status> {
     // Somebody may have let producers come back meanwhile.
     let draining = node.state.read().is_draining;
-    let drain = Command::Drain(wire::Drain { draining, topic_id, to_group_id });
+    let drain = Command::Drain(wire::Drain { draining, topic_id, to_broker_group_id });
     change(node, &drain).await.map(drop)
 }
 
@@ -285,7 +285,7 @@ mod tests {
         taker.until_leading().await;
         let peers = net::Listener::bind("127.0.0.1:0").unwrap();
         let other = wire::BrokerGroup {
-            group_id: taker.raft.group_id(),
+            group_id: taker.raft.broker_group_id(),
             leader_peer_address: peers.local_addr().unwrap().to_string(),
             ..Default::default()
         };

@@ -166,7 +166,7 @@ mod tests {
             ..Default::default()
         };
         reset(&node, request.clone()).await.unwrap();
-        let moved = wire::Drain { topic_id: 1, to_group_id: 7, ..Default::default() };
+        let moved = wire::Drain { topic_id: 1, to_broker_group_id: 7, ..Default::default() };
         change(&node, &Command::Drain(moved)).await.unwrap();
         let refused = reset(&node, request).await.unwrap_err();
         assert_eq!(refused.code(), tonic::Code::NotFound);

@@ -45,8 +45,8 @@ pub(crate) async fn create(
             true => ", which has no leader: start its nodes",
             false => "",
         };
-        let (topic, group) = (&request.name, &other.name);
-        let text = format!("topic {topic} exists already, in broker group {group}{leader}");
+        let (topic, broker_group) = (&request.name, &other.name);
+        let text = format!("topic {topic} exists already, in broker group {broker_group}{leader}");
         return Err(Status::already_exists(text));
     }
     forget_moved(node, &request.name).await?;

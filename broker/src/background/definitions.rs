@@ -353,7 +353,7 @@ async fn host(node: &Node, definition: &wire::Definition) -> Result<(), ProposeE
         (state.is_draining, state.topic(&topic.name).map(|it| (it.record.id, it.moved_to)))
     };
     if let Some((topic_id, 1..)) = known {
-        let back = wire::Drain { draining, topic_id, to_group_id: 0 };
+        let back = wire::Drain { draining, topic_id, to_broker_group_id: 0 };
         node.proposer.propose(&Command::Drain(back)).await?;
     }
     Ok(())
@@ -392,7 +392,7 @@ impl DefinitionsService {
     fn check_leads(&self) -> Result<(), Status> {
         match self.0.leading_term() {
             Some(_) => Ok(()),
-            None => Err(Status::unavailable("another node of the group leads now")),
+            None => Err(Status::unavailable("another node of the broker group leads now")),
         }
     }
 }
@@ -524,7 +524,7 @@ mod tests {
         node.until_leading().await;
         let message_types = vec![wire::MessageType::Fifo.into()];
         let topic = wire::TopicRecord { name: "t".to_owned(), message_types, ..Default::default() };
-        let moved = wire::Drain { topic_id: 1, to_group_id: 7, ..Default::default() };
+        let moved = wire::Drain { topic_id: 1, to_broker_group_id: 7, ..Default::default() };
         for command in [create_topic(&topic), Command::Drain(moved)] {
             node.proposer.propose(&command).await.unwrap();
         }
@@ -545,7 +545,7 @@ mod tests {
         let topic = wire::TopicRecord { name: "t".to_owned(), ..Default::default() };
         let message_types = vec![wire::MessageType::Fifo.into()];
         let ordered = wire::TopicRecord { message_types, ..topic.clone() };
-        let moved = wire::Drain { topic_id: 1, to_group_id: 7, ..Default::default() };
+        let moved = wire::Drain { topic_id: 1, to_broker_group_id: 7, ..Default::default() };
         let delete =
             Command::DeleteTopic(wire::DeleteTopic { name: topic.name.clone(), in_steps: true });
         let deleted = wire::Times { deleted_ms: 5, ..Default::default() };

@@ -178,7 +178,7 @@ pub(super) async fn describe(State(console): State<Console>, parts: Parts) -> Re
         "user": access.user.as_deref(),
         "may_change": may_change,
         "cluster": node.config.cluster,
-        "group": node.config.group,
+        "group": node.config.broker_group,
         "node_id": node.config.node_id,
         "version": env!("CARGO_PKG_VERSION"),
     });

@@ -191,13 +191,14 @@ fn ids(node: &Node, group: &str, topic: &str) -> Result<(u32, u32), Refusal> {
 
 /// The id of this broker group, for receipt handles: once all its nodes understand it there.
 pub(super) fn maker(node: &Node) -> u64 {
-    if node.raft.feature_level() == 0 { 0 } else { node.raft.group_id() }
+    if node.raft.feature_level() == 0 { 0 } else { node.raft.broker_group_id() }
 }
 
 /// The receipt in a handle, if it is one of this group and topic. Another broker group may have the same ids.
 fn receipt(node: &Node, ids: (u32, u32), receipt_handle: &str) -> Result<wire::Receipt, Refusal> {
     let found = handle::decode_with_maker(receipt_handle).filter(|(receipt, maker)| {
-        (receipt.group_id, receipt.topic_id) == ids && [0, node.raft.group_id()].contains(maker)
+        (receipt.group_id, receipt.topic_id) == ids
+            && [0, node.raft.broker_group_id()].contains(maker)
     });
     found.map(|(receipt, _)| receipt).ok_or(Refusal::ForeignReceipt)
 }

@@ -93,7 +93,7 @@ fn storage(node: &Node, status: &wire::NodeStatusResponse, page: &mut Page) {
         (state.topics.len(), state.groups.len(), state.oldest_ms(), state.backup)
     };
     // A group that was restored from a backup is a new one, without backups of its own.
-    if backup.begun_ms > 0 && backup.group_id == node.raft.group_id() {
+    if backup.begun_ms > 0 && backup.broker_group_id == node.raft.broker_group_id() {
         let age_s = now_ms().saturating_sub(backup.begun_ms) / 1000;
         page.add("raftmq_backup_age_seconds", &[], age_s);
     }

@@ -393,7 +393,7 @@ fn select_of(
             break;
         };
         part.taken.push(offset);
-        part.taken_groups.push(entry.message_group_hash);
+        part.taken_message_groups.push(entry.message_group_hash);
         selection.add(queue_id, offset, entry);
     }
     let is_read = part.next_offset > new.start;

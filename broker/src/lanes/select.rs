@@ -648,7 +648,7 @@ impl Reservations {
                 room.own += 1;
                 part.taken.push(offset);
                 if request.fifo {
-                    part.taken_groups.push(message_group_hash);
+                    part.taken_message_groups.push(message_group_hash);
                 }
                 selection.add(id, offset, entry);
                 if request.one_per_message_group && message_group_hash != 0 {
@@ -660,7 +660,7 @@ impl Reservations {
                 room.held_back += usize::from(is_first);
                 part.held.push(offset);
                 if request.fifo {
-                    part.held_groups.push(message_group_hash);
+                    part.held_message_groups.push(message_group_hash);
                 }
             }
         }

@@ -18,8 +18,8 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use futures::future::join_all;
-use raftmq_raft_store::GroupHandle;
 use raftmq_raft_store::ProposeError;
+use raftmq_raft_store::RaftHandle;
 use raftmq_raft_store::Reply;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::Semaphore;
@@ -89,11 +89,11 @@ struct Queue {
     places: Arc<Semaphore>,
     /// Bytes that may still be queued.
     room: Arc<Semaphore>,
-    raft: GroupHandle,
+    raft: RaftHandle,
 }
 
 impl Queue {
-    fn new(raft: GroupHandle) -> (Self, Turns) {
+    fn new(raft: RaftHandle) -> (Self, Turns) {
         let (proposals, arriving) = mpsc::unbounded_channel();
         let [places, room] =
             [QUEUE_LENGTH, QUEUE_BYTES_MAX].map(|count| Arc::new(Semaphore::new(count)));
@@ -122,7 +122,7 @@ impl Queue {
 pub struct Slot {
     permit: OwnedSemaphorePermit,
     proposals: mpsc::UnboundedSender<Proposal>,
-    raft: GroupHandle,
+    raft: RaftHandle,
 }
 
 impl Slot {
@@ -178,7 +178,7 @@ impl Submitted {
 
 impl Proposer {
     /// Begins proposing to `raft`. Ends when the last handle is dropped.
-    pub fn start(raft: GroupHandle, state: Arc<SharedState>) -> Self {
+    pub fn start(raft: RaftHandle, state: Arc<SharedState>) -> Self {
         let (small, small_waiting) = Queue::new(raft.clone());
         let (large, large_waiting) = Queue::new(raft.clone());
         raftmq_env::task::spawn(run(raft, state, Waiting::new(small_waiting, large_waiting)));
@@ -222,7 +222,7 @@ impl Proposer {
     }
 }
 
-async fn run(raft: GroupHandle, state: Arc<SharedState>, mut waiting: Waiting) {
+async fn run(raft: RaftHandle, state: Arc<SharedState>, mut waiting: Waiting) {
     let mut under_way = Vec::new();
     let mut last_ms = 0;
     loop {
@@ -385,7 +385,7 @@ impl Waiting {
 
 /// Hands one entry to Raft; the returned future answers its proposals.
 async fn propose(
-    raft: &GroupHandle,
+    raft: &RaftHandle,
     time_ms: u64,
     batch: Vec<Proposal>,
 ) -> impl Future<Output = ()> + Send + use<> {

@@ -26,9 +26,9 @@ use raftmq_proto::raftmq::GroupRoute;
 use raftmq_proto::raftmq::RouteMember;
 use raftmq_proto::raftmq::RouteTopic;
 use raftmq_proto::route::to_be_created;
-use raftmq_raft_store::GroupHandle;
 use raftmq_raft_store::Leadership;
 use raftmq_raft_store::ProposeError;
+use raftmq_raft_store::RaftHandle;
 use raftmq_raft_store::commit_log::ReadError;
 use raftmq_raft_store::state::StateStore;
 use tokio::sync::watch;
@@ -70,7 +70,7 @@ const HEARD_WITHIN: Duration = Duration::from_millis(300);
 #[derive(Clone)]
 pub(crate) struct Node {
     pub(crate) config: Arc<Config>,
-    pub(crate) raft: GroupHandle,
+    pub(crate) raft: RaftHandle,
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) state: Arc<SharedState>,
     pub(crate) proposer: Proposer,
@@ -110,7 +110,7 @@ impl Node {
         [
             ("cluster", self.config.cluster.clone()),
             ("node_type", "broker".to_owned()),
-            ("node_id", self.config.group.clone()),
+            ("node_id", self.config.broker_group.clone()),
             ("member_id", self.config.node_id.to_string()),
         ]
     }
@@ -161,21 +161,21 @@ impl Node {
         let voters = members.into_iter().filter(|member| member.voter);
         let members = voters.map(|member| RouteMember {
             node_id: member.node_id,
-            broker_name: format!("{}-{}", self.config.group, member.node_id),
+            broker_name: format!("{}-{}", self.config.broker_group, member.node_id),
             client_address: member.client_address,
             is_silent: member.silent,
             remoting_port: member.remoting_port,
         });
         GroupRoute {
             cluster: self.config.cluster.clone(),
-            group: self.config.group.clone(),
+            group: self.config.broker_group.clone(),
             term,
             leader_id,
             members: members.collect(),
             topics: Vec::new(),
             revision,
             auto_create_topics: self.config.auto_create_topics,
-            group_id: self.raft.group_id(),
+            group_id: self.raft.broker_group_id(),
             without_topics: true,
             definitions: Some(definitions),
             is_draining,

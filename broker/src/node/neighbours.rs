@@ -67,7 +67,7 @@ impl Node {
         &self,
         asked: wire::ListClusterRequest,
     ) -> Result<Vec<wire::BrokerGroup>, String> {
-        self.groups(asked).await.map(|(_, others)| others)
+        self.broker_groups(asked).await.map(|(_, others)| others)
     }
 
     /// The other groups that follow what this one changes. None unless name servers list this group, with one of its members
@@ -76,18 +76,18 @@ impl Node {
     /// # Errors
     /// See [`Self::other_broker_groups`].
     pub(crate) async fn following_broker_groups(&self) -> Result<Vec<wire::BrokerGroup>, String> {
-        let (own, others) = self.groups(Default::default()).await?;
+        let (own, others) = self.broker_groups(Default::default()).await?;
         let is_own = |own: wire::BrokerGroup| {
             // The id alone may be that of a copy.
             let mut members = self.raft.members().into_iter();
-            own.group_id == self.raft.group_id()
+            own.group_id == self.raft.broker_group_id()
                 && members.any(|member| member.peer_address == own.leader_peer_address)
         };
         Ok(if own.is_some_and(is_own) { others } else { Vec::new() })
     }
 
     /// The group with the name of this one, and the others.
-    async fn groups(
+    async fn broker_groups(
         &self,
         asked: wire::ListClusterRequest,
     ) -> Result<(Option<wire::BrokerGroup>, Vec<wire::BrokerGroup>), String> {
@@ -97,9 +97,9 @@ impl Node {
             let Ok(listed) = name_server.list_cluster(in_time(TIMEOUT, asked.clone())).await else {
                 continue;
             };
-            let groups = listed.into_inner().groups.into_iter();
+            let broker_groups = listed.into_inner().groups.into_iter();
             let (mut own, others): (Vec<_>, Vec<_>) =
-                groups.partition(|group| group.name == self.config.group);
+                broker_groups.partition(|it| it.name == self.config.broker_group);
             // One that has just started knows this group at the most, and another one may know who has a topic. That no
             // group has news is what is usual.
             let is_enough = !own.is_empty() && asked.ordered_topic.is_empty();
@@ -124,7 +124,8 @@ impl Node {
             ordered_topic: ordered_topic.to_owned(),
             ..Default::default()
         };
-        let is_own = |group: &wire::BrokerGroup| group.name == self.config.group;
+        let is_own =
+            |broker_group: &wire::BrokerGroup| broker_group.name == self.config.broker_group;
         let listed = Box::pin(async {
             loop {
                 for address in &self.config.name_servers {
@@ -144,19 +145,20 @@ impl Node {
     }
 
     /// The leader of another group.
-    pub(crate) async fn leader_of(&self, group_id: u64) -> Result<Peer, String> {
+    pub(crate) async fn leader_of(&self, broker_group_id: u64) -> Result<Peer, String> {
         let known = self.neighbours.known.lock().clone();
-        let groups = match known.filter(|(since, _)| since.elapsed() < KNOWN_FOR) {
-            Some((_, groups)) => groups,
+        let broker_groups = match known.filter(|(since, _)| since.elapsed() < KNOWN_FOR) {
+            Some((_, broker_groups)) => broker_groups,
             None => {
-                let groups = Arc::new(self.other_broker_groups(Default::default()).await?);
-                *self.neighbours.known.lock() = Some((Instant::now(), groups.clone()));
-                groups
+                let broker_groups = Arc::new(self.other_broker_groups(Default::default()).await?);
+                *self.neighbours.known.lock() = Some((Instant::now(), broker_groups.clone()));
+                broker_groups
             }
         };
-        let group = groups.iter().find(|group| group.group_id == group_id);
-        let leader = group.and_then(|group| self.to_leader(group));
-        let leader = leader.ok_or_else(|| format!("broker group {group_id:016x} has no leader"))?;
+        let broker_group = broker_groups.iter().find(|it| it.group_id == broker_group_id);
+        let leader = broker_group.and_then(|it| self.to_leader(it));
+        let leader =
+            leader.ok_or_else(|| format!("broker group {broker_group_id:016x} has no leader"))?;
         Ok(RelayClient::new(leader).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX))
     }
 
@@ -166,14 +168,14 @@ impl Node {
             let state = self.state.read();
             state.topic(topic).map(|topic| (topic.record.id, topic.moved_to))
         };
-        let (topic_id, mut group_id) = look()?;
+        let (topic_id, mut broker_group_id) = look()?;
         if self.neighbours.moving.borrow().contains(&topic_id) {
             let mut moving = self.neighbours.moving.subscribe();
             // The sender is there as long as this node.
             let _ = moving.wait_for(|topics| !topics.contains(&topic_id)).await;
-            group_id = look()?.1;
+            broker_group_id = look()?.1;
         }
-        Some(group_id).filter(|group_id| *group_id != 0)
+        Some(broker_group_id).filter(|it| *it != 0)
     }
 }
 
@@ -222,8 +224,8 @@ mod tests {
             &self,
             _: Request<wire::ListClusterRequest>,
         ) -> Result<Response<wire::ListClusterResponse>, Status> {
-            let groups = self.0.lock().pop_front().unwrap_or_default();
-            Ok(Response::new(wire::ListClusterResponse { groups }))
+            let broker_groups = self.0.lock().pop_front().unwrap_or_default();
+            Ok(Response::new(wire::ListClusterResponse { groups: broker_groups }))
         }
     }
 
@@ -239,8 +241,9 @@ mod tests {
     #[tokio::test]
     async fn a_name_server_that_knows_no_other_group_is_not_the_last_to_be_asked() {
         let (node, _raft, _directory) = assemble_alone().await;
-        let group = |name: &str| wire::BrokerGroup { name: name.to_owned(), ..Default::default() };
-        let (own, other) = (group(&node.config.group), group("broker-b"));
+        let broker_group =
+            |name: &str| wire::BrokerGroup { name: name.to_owned(), ..Default::default() };
+        let (own, other) = (broker_group(&node.config.broker_group), broker_group("broker-b"));
         let known = [vec![vec![]], vec![vec![own]], vec![vec![other.clone()]]];
         let name_servers = futures::future::join_all(known.map(serve)).await;
         let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
@@ -302,14 +305,15 @@ mod tests {
         let (taker, _taking, _other_directory) = assemble_alone().await;
         node.until_leading().await;
         taker.until_leading().await;
-        let group_id = taker.raft.group_id();
+        let broker_group_id = taker.raft.broker_group_id();
         let create = wire::CreateTopic {
             name: "t".to_owned(),
             queue_count: 1,
             message_types: vec![wire::MessageType::Fifo.into()],
             ..Default::default()
         };
-        let moved = wire::Drain { topic_id: 1, to_group_id: group_id, ..Default::default() };
+        let moved =
+            wire::Drain { topic_id: 1, to_broker_group_id: broker_group_id, ..Default::default() };
         for command in [Command::CreateTopic(create), Command::Drain(moved)] {
             node.proposer.propose(&command).await.unwrap();
         }
@@ -318,7 +322,11 @@ mod tests {
         let admin = AdminServer::new(OperatorService::new(taker, Source::PeerPort));
         let server = Server::builder().add_service(admin);
         tokio::spawn(server.serve_with_incoming(listener.into_incoming()));
-        let other = wire::BrokerGroup { group_id, leader_peer_address, ..Default::default() };
+        let other = wire::BrokerGroup {
+            group_id: broker_group_id,
+            leader_peer_address,
+            ..Default::default()
+        };
         // The first question is which group has the topic.
         let name_servers = vec![serve(vec![vec![], vec![other]]).await];
         let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
@@ -334,8 +342,9 @@ mod tests {
     #[tokio::test]
     async fn a_new_ordered_topic_is_waited_for_until_a_name_server_knows_it() {
         let (node, _raft, _directory) = assemble_alone().await;
-        let group = |name: &str| wire::BrokerGroup { name: name.to_owned(), ..Default::default() };
-        let (own, other) = (group(&node.config.group), group("broker-b"));
+        let broker_group =
+            |name: &str| wire::BrokerGroup { name: name.to_owned(), ..Default::default() };
+        let (own, other) = (broker_group(&node.config.broker_group), broker_group("broker-b"));
         let name_servers = vec![serve(vec![vec![], vec![own], vec![other.clone()]]).await];
         let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
         let node = Node { config, ..node };

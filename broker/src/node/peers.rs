@@ -28,7 +28,7 @@ use super::call_stream::CallStream;
 use super::memory::UNREAD_BYTES_MAX;
 
 /// Says with each request for which group it is: an address may have changed hands.
-const GROUP: &str = "raftmq-group";
+const BROKER_GROUP_ID: &str = "raftmq-group";
 /// Connections to each node: one would make all requests share one TCP stream.
 const CHANNELS: usize = 2;
 /// Bytes of a message between nodes: a send of 16 MiB, and what stands around it.
@@ -77,7 +77,7 @@ impl Node {
 
     /// The connection to that node, for other services.
     pub(crate) fn to_peer(&self, address: &str) -> Option<ToBrokerGroup> {
-        let own = ForBrokerGroup::new(self.raft.group_id());
+        let own = ForBrokerGroup::new(self.raft.broker_group_id());
         Some(InterceptedService::new(self.peers.channel(address)?, own))
     }
 
@@ -106,9 +106,9 @@ impl Node {
     }
 
     /// The leader of another group of the cluster.
-    pub(crate) fn to_leader(&self, group: &wire::BrokerGroup) -> Option<ToBrokerGroup> {
-        let channel = self.peers.channel(&group.leader_peer_address)?;
-        Some(InterceptedService::new(channel, ForBrokerGroup::new(group.group_id)))
+    pub(crate) fn to_leader(&self, broker_group: &wire::BrokerGroup) -> Option<ToBrokerGroup> {
+        let channel = self.peers.channel(&broker_group.leader_peer_address)?;
+        Some(InterceptedService::new(channel, ForBrokerGroup::new(broker_group.group_id)))
     }
 
     /// The connection to a name server, which is asked what clients ask.
@@ -151,8 +151,8 @@ impl Peers {
 pub(crate) struct ForBrokerGroup(MetadataValue<Ascii>);
 
 impl ForBrokerGroup {
-    fn new(group_id: u64) -> Self {
-        let value = format!("{group_id:016x}");
+    fn new(broker_group_id: u64) -> Self {
+        let value = format!("{broker_group_id:016x}");
         // Hexadecimal digits always are a value.
         Self(value.parse().unwrap_or(MetadataValue::from_static("")))
     }
@@ -160,7 +160,7 @@ impl ForBrokerGroup {
 
 impl Interceptor for ForBrokerGroup {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        request.metadata_mut().insert(GROUP, self.0.clone());
+        request.metadata_mut().insert(BROKER_GROUP_ID, self.0.clone());
         Ok(request)
     }
 }
@@ -175,14 +175,16 @@ pub(crate) struct OnlyOwnBrokerGroup {
 
 impl Interceptor for OnlyOwnBrokerGroup {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        match request.metadata().get(GROUP) {
-            Some(group) if *group == ForBrokerGroup::new(self.node.raft.group_id()).0 => {
+        match request.metadata().get(BROKER_GROUP_ID) {
+            Some(broker_group)
+                if *broker_group == ForBrokerGroup::new(self.node.raft.broker_group_id()).0 =>
+            {
                 if self.keeps_connections {
                     net::keep_connection(&request);
                 }
                 Ok(request)
             }
-            other => Err(Status::unavailable(format!("for group {other:?}, not this one"))),
+            other => Err(Status::unavailable(format!("for broker group {other:?}, not this one"))),
         }
     }
 }

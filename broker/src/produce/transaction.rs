@@ -122,7 +122,7 @@ async fn check_one(node: &Node, check: Check) {
     };
     let transaction_id = String::from_utf8_lossy(&check.transaction_id).into_owned();
     let recipient = match message.properties.get(PRODUCER_GROUP) {
-        Some(group) => Recipient::ProducerIn(group.clone()),
+        Some(producer_group) => Recipient::ProducerIn(producer_group.clone()),
         None => Recipient::ProducerOf(topic),
     };
     let notice = Notice::CheckTransaction { transaction_id, message: Box::new(message) };

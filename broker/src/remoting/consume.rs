@@ -60,7 +60,7 @@ impl Session {
     /// # Errors
     /// It says none, and came to the port for all.
     pub(super) fn name_of(&self, text: &str) -> Result<u32, Refused> {
-        let said = parse_broker_name(&self.service.node.config.group, text);
+        let said = parse_broker_name(&self.service.node.config.broker_group, text);
         said.or(self.name).ok_or_else(|| {
             malformed(
                 "clients older than 5.0 do not say for which broker a request is, and need ports of their own: set \

@@ -96,8 +96,8 @@ pub(super) fn from_client(sent: Sent<'_>) -> Record {
         properties: Default::default(),
     };
     // For gRPC consumers it is what keeps messages in order. They have no other kind of message with an order.
-    let is_group = |text: &String| text.len() <= MESSAGE_GROUP_BYTES_MAX && !is_half;
-    if deliver_at_ms.is_none() && properties.get(SHARDING_KEY).is_some_and(is_group) {
+    let is_message_group = |text: &String| text.len() <= MESSAGE_GROUP_BYTES_MAX && !is_half;
+    if deliver_at_ms.is_none() && properties.get(SHARDING_KEY).is_some_and(is_message_group) {
         message.message_group = properties.remove(SHARDING_KEY);
     }
     message.properties = properties.into_iter().collect();

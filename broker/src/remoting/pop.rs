@@ -9,7 +9,7 @@ use std::time::Duration;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::route::broker_name;
 use raftmq_proto::route::BROKER_NAMES;
-use raftmq_proto::route::group_of;
+use raftmq_proto::route::broker_group_of;
 use raftmq_proto::v2;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use serde::Deserialize;
@@ -81,20 +81,21 @@ pub(super) async fn assign(
 /// All that have the topic. Those of other groups of nodes are known to name servers.
 async fn broker_names(session: &Session, topic: &str, consumer_group: &str) -> BTreeSet<String> {
     let node = &session.service.node;
-    let mut groups = BTreeSet::from([node.config.group.clone()]);
+    let mut broker_groups = BTreeSet::from([node.config.broker_group.clone()]);
     for name_server in &node.config.name_servers {
         let asked = Box::pin(ask_broker_groups(node, name_server, topic, consumer_group));
         match tokio::time::timeout(ROUTE_WITHIN, asked).await {
             Ok(Ok(others)) => {
-                groups.extend(others);
+                broker_groups.extend(others);
                 break;
             }
             Ok(Err(error)) => tracing::debug!(%error, name_server, "could not get a route"),
             Err(_) => tracing::debug!(name_server, "could not get a route in time"),
         }
     }
-    let of_group = |group| (0..BROKER_NAMES).map(move |name| broker_name(group, name));
-    groups.iter().map(String::as_str).flat_map(of_group).collect()
+    let names_of =
+        |broker_group| (0..BROKER_NAMES).map(move |name| broker_name(broker_group, name));
+    broker_groups.iter().map(String::as_str).flat_map(names_of).collect()
 }
 
 /// The groups of nodes that have the topic, as a name server knows them.
@@ -116,7 +117,7 @@ async fn ask_broker_groups(
         return Err(Status::not_found(status.unwrap_or_default().message));
     }
     let brokers = assignments.into_iter().filter_map(|it| it.message_queue?.broker);
-    Ok(brokers.map(|broker| group_of(&broker.name).to_owned()).collect())
+    Ok(brokers.map(|broker| broker_group_of(&broker.name).to_owned()).collect())
 }
 
 pub(super) async fn receive(
@@ -149,7 +150,7 @@ pub(super) async fn receive(
     let messages = session.service.call(&caller, &receive).await?;
     let (now_ms, mut body) = (clock::now_ms(), Vec::new());
     let broker = broker_name(
-        &session.service.node.config.group,
+        &session.service.node.config.broker_group,
         session.name_of(request.text("bname")).unwrap_or(0),
     );
     for Delivered { placed, receipt_handle, attempt } in &messages {

@@ -283,7 +283,7 @@ fn answer(
 
 /// Clients take it apart to find the broker.
 fn recall_handle(session: &Session, queue: ClientQueue, message: &Record, handle: &str) -> String {
-    let name = broker_name(&session.service.node.config.group, queue.name);
+    let name = broker_name(&session.service.node.config.broker_group, queue.name);
     let due_ms = message.deliver_at_ms.unwrap_or(0);
     URL_SAFE.encode(format!("v1 {} {name} {due_ms} {handle}", message.topic))
 }

@@ -22,13 +22,13 @@ pub(super) fn of_topic(session: &Session, request: &Frame) -> Result<Frame, Refu
         None if comes(topic) => raftmq_proto::route::to_be_created(topic).queue_count,
         None => return Err(Refusal::TopicNotFound(topic.to_owned()).into()),
     };
-    let group = node.route_without_topics();
-    let body = route::topic(&[(&group, queue_count)], request.reads_standard_json());
+    let broker_group = node.route_without_topics();
+    let body = route::topic(&[(&broker_group, queue_count)], request.reads_standard_json());
     Ok(request.response(codes::SUCCESS).with_body(body))
 }
 
 pub(super) fn clusters(session: &Session, request: &Frame) -> Result<Frame, Refused> {
-    let group = session.service.node.route_without_topics();
-    let body = route::clusters(&[&group], request.reads_standard_json());
+    let broker_group = session.service.node.route_without_topics();
+    let body = route::clusters(&[&broker_group], request.reads_standard_json());
     Ok(request.response(codes::SUCCESS).with_body(body))
 }

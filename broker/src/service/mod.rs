@@ -223,9 +223,9 @@ async fn carry_out_by_state<C: Call>(
     call: &C,
 ) -> Result<C::Answer, Failure> {
     if let Some(topic) = call.stores_in()
-        && let Some(group_id) = node.moved_to(topic).await
+        && let Some(broker_group_id) = node.moved_to(topic).await
     {
-        return Box::pin(relay::ask_broker_group(node, group_id, caller, call)).await;
+        return Box::pin(relay::ask_broker_group(node, broker_group_id, caller, call)).await;
     }
     if C::CREATES {
         let Subject { topic, group } = call.subject();
@@ -258,12 +258,12 @@ async fn until_changed(leadership: &mut watch::Receiver<Leadership>, known: &Lea
 }
 
 fn not_in_time(node: &Node, known: &Leadership) -> Refusal {
-    let group = &node.config.group;
+    let broker_group = &node.config.broker_group;
     Refusal::Unavailable(match known {
         Leadership::None => format!(
-            "group {group} has no leader at the moment (a majority of its nodes must be up); try again"
+            "broker group {broker_group} has no leader at the moment (a majority of its nodes must be up); try again"
         ),
-        _ => format!("the leader of group {group} did not answer in time; try again"),
+        _ => format!("the leader of broker group {broker_group} did not answer in time; try again"),
     })
 }
 

@@ -111,12 +111,12 @@ pub(super) async fn ask<C: Call>(
 /// As the call; elsewhere when there was no answer.
 pub(super) async fn ask_broker_group<C: Call>(
     node: &Node,
-    group_id: u64,
+    broker_group_id: u64,
     caller: &Caller,
     call: &C,
 ) -> Result<C::Answer, Failure> {
     let answer = async {
-        let leader = node.leader_of(group_id).await.map_err(Status::unavailable)?;
+        let leader = node.leader_of(broker_group_id).await.map_err(Status::unavailable)?;
         ask_at::<C>(leader, caller, encode(call)?.into()).await
     };
     answer.await.unwrap_or_else(|status| {

@@ -82,7 +82,7 @@ pub fn commands() -> impl Strategy<Value = Command> {
                     next_offset: from + count,
                     taken: (from..from + count).collect(),
                     again: (0..from).collect(),
-                    taken_groups: (from..from + count).map(|offset| offset % 4).collect(),
+                    taken_message_groups: (from..from + count).map(|offset| offset % 4).collect(),
                     ..Default::default()
                 }],
                 visible_at_ms: 1_000_000 + time * 10,
@@ -166,8 +166,8 @@ pub fn commands() -> impl Strategy<Value = Command> {
             let times = wire::Times { created_ms, changed_ms, deleted_ms };
             Command::At(Box::new(command), times)
         }),
-        1 => (1..4u32, 0..2u64).prop_map(|(topic_id, to_group_id)| {
-            Command::Drain(wire::Drain { draining: true, topic_id, to_group_id })
+        1 => (1..4u32, 0..2u64).prop_map(|(topic_id, to_broker_group_id)| {
+            Command::Drain(wire::Drain { draining: true, topic_id, to_broker_group_id })
         }),
         1 => (0..20u64).prop_map(|first_index| Command::NoteRemote(wire::NoteRemote {
             segment: Some(wire::RemoteSegment {

@@ -38,7 +38,7 @@ fn with(group: Command) -> Replica {
 /// Messages whose ids begin with their key, one letter. A `-` at the end deletes the key.
 fn send(ids: &[&str]) -> Command {
     let message = |id: &&str| NewMessage {
-        message_group_hash: setup::group_of(id),
+        message_group_hash: setup::message_group_of(id),
         release: Release::Newest { key_hash: 7, deletes: id.ends_with('-') },
         ..commands::message(id)
     };
@@ -94,15 +94,16 @@ fn a_consumer_may_acknowledge_what_was_replaced() {
 #[test]
 fn of_each_key_a_fifo_group_holds_back_one_message() {
     let mut replica = with(commands::fifo_group("g", 3));
-    let hash = setup::group_of("a");
+    let hash = setup::message_group_of("a");
     setup::one(&mut replica, 2, send(&["a1"]));
-    let first = wire::QueueCheckout { taken_groups: vec![hash], ..commands::fresh(0, 1, &[0]) };
+    let first =
+        wire::QueueCheckout { taken_message_groups: vec![hash], ..commands::fresh(0, 1, &[0]) };
     let first = setup::check_out(&mut replica, 3, first);
     for offset in 1..4 {
         setup::one(&mut replica, 4, send(&[&format!("a{}", offset + 1)]));
         let held = wire::QueueCheckout {
             held: vec![offset],
-            held_groups: vec![hash],
+            held_message_groups: vec![hash],
             ..commands::fresh(offset, offset + 1, &[])
         };
         assert!(setup::check_out(&mut replica, 5, held).is_empty());

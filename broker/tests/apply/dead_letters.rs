@@ -194,7 +194,7 @@ fn a_redrive_to_nowhere_leaves_the_message_where_it_is() {
 #[test]
 fn nothing_is_redriven_to_a_topic_that_has_moved_to_another_broker_group() {
     let mut replica = replica(&["a"]);
-    let drain = Command::Drain(wire::Drain { draining: true, topic_id: 1, to_group_id: 7 });
+    let drain = Command::Drain(wire::Drain { draining: true, topic_id: 1, to_broker_group_id: 7 });
     let replies = replica.apply(10, &[drain, commands::redrive(DEAD, &[0])]);
     assert_eq!(moved(replies[1].clone()), 0);
     assert_eq!(records(&replica, DEAD), ["a"]);

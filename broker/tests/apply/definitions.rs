@@ -72,8 +72,9 @@ fn what_is_deleted_comes_back_only_if_it_was_created_since() {
 #[test]
 fn a_topic_moves_when_everything_in_it_is_consumed() {
     let mut replica = setup::with(commands::group("g", 3));
-    let drain =
-        |to_group_id| Command::Drain(wire::Drain { draining: true, topic_id: 1, to_group_id });
+    let drain = |to_broker_group_id| {
+        Command::Drain(wire::Drain { draining: true, topic_id: 1, to_broker_group_id })
+    };
     let is_refused = |replica: &mut Replica, time_ms| {
         let reply = setup::one(replica, time_ms, commands::send_many(1));
         reply == CommandReply::Rejected(Rejection::TopicMoved)

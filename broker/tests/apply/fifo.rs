@@ -19,11 +19,11 @@ fn with(ids: &[&str]) -> Replica {
 
 /// New messages up to `to`; all others are held back.
 fn fresh(ids: &[&str], from: u64, to: u64, taken: &[u64]) -> wire::QueueCheckout {
-    let group = |offset: &u64| setup::group_of(ids[*offset as usize]);
+    let message_group = |offset: &u64| setup::message_group_of(ids[*offset as usize]);
     let held: Vec<u64> = (from..to).filter(|offset| !taken.contains(offset)).collect();
     wire::QueueCheckout {
-        taken_groups: taken.iter().map(group).collect(),
-        held_groups: held.iter().map(group).collect(),
+        taken_message_groups: taken.iter().map(message_group).collect(),
+        held_message_groups: held.iter().map(message_group).collect(),
         held,
         ..commands::fresh(from, to, taken)
     }
@@ -155,9 +155,9 @@ fn what_is_taken_out_frees_the_next_one() {
 fn messages_without_a_group_wait_for_nobody() {
     let mut replica = setup::with(commands::fifo_group("g", 3));
     setup::send(&mut replica, 2, &["x", "y"]);
-    let part = wire::QueueCheckout { taken_groups: vec![0], ..commands::fresh(0, 1, &[0]) };
+    let part = wire::QueueCheckout { taken_message_groups: vec![0], ..commands::fresh(0, 1, &[0]) };
     assert_eq!(setup::check_out(&mut replica, 10, part).len(), 1);
-    let part = wire::QueueCheckout { taken_groups: vec![0], ..commands::fresh(1, 2, &[1]) };
+    let part = wire::QueueCheckout { taken_message_groups: vec![0], ..commands::fresh(1, 2, &[1]) };
     assert_eq!(setup::check_out(&mut replica, 11, part).len(), 1);
 }
 
@@ -282,7 +282,7 @@ fn nothing_is_left_behind_others_after_a_reset() {
     // a3 is consumed this time.
     let part = wire::QueueCheckout {
         held: vec![1, 3],
-        held_groups: vec![setup::group_of("a"); 2],
+        held_message_groups: vec![setup::message_group_of("a"); 2],
         ..fresh(&ids, 0, 4, &[0])
     };
     let checkout = Command::Checkout(commands::checkout(2_000, vec![part]));

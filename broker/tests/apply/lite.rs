@@ -107,8 +107,12 @@ fn check_out(
     part: wire::QueueCheckout,
 ) -> Vec<Granted> {
     let queue_id = queue_id(replica, name);
-    let taken_groups = vec![7; part.taken.len()];
-    setup::check_out(replica, time_ms, wire::QueueCheckout { queue_id, taken_groups, ..part })
+    let taken_message_groups = vec![7; part.taken.len()];
+    setup::check_out(
+        replica,
+        time_ms,
+        wire::QueueCheckout { queue_id, taken_message_groups, ..part },
+    )
 }
 
 fn expire(replica: &mut Replica, time_ms: u64, name: &str) -> u64 {
@@ -308,8 +312,11 @@ fn subscribers_are_woken_for_a_message_whose_consumer_has_gone() {
     setup::one(&mut replica, 2, add("c", &["a"]));
     send(&mut replica, 3, "a", &["1"]);
     let queue_id = queue_id(&replica, "a");
-    let part =
-        wire::QueueCheckout { queue_id, taken_groups: vec![7], ..commands::fresh(0, 1, &[0]) };
+    let part = wire::QueueCheckout {
+        queue_id,
+        taken_message_groups: vec![7],
+        ..commands::fresh(0, 1, &[0])
+    };
     let checkout = wire::Checkout {
         renew_client_id: "gone".to_owned(),
         ..commands::checkout(1_000, vec![part])
@@ -512,8 +519,8 @@ proptest! {
                                 next, lite.end, &lite.messages.range(next..).map(|it| *it.0).collect::<Vec<_>>()),
                         };
                         let queue_id = queue_id(&replica, name);
-                        let taken_groups = vec![7; part.taken.len()];
-                        let part = wire::QueueCheckout { queue_id, taken_groups, ..part };
+                        let taken_message_groups = vec![7; part.taken.len()];
+                        let part = wire::QueueCheckout { queue_id, taken_message_groups, ..part };
                         let checkout = Command::Checkout(commands::checkout(now + 50, vec![part]));
                         let granted = setup::granted(setup::one(&mut replica, now, checkout));
                         let expected: Vec<(u64, u32)> = match lite.out.is_empty() {

@@ -16,8 +16,8 @@ use raftmq_broker::command::FEATURE_LEVEL;
 use raftmq_broker::state::Applier;
 use raftmq_broker::state::SharedState;
 use raftmq_raft_store::FlushMode;
-use raftmq_raft_store::GroupConfig;
 use raftmq_raft_store::Leadership;
+use raftmq_raft_store::RaftConfig;
 use raftmq_raft_store::RaftGroup;
 use raftmq_raft_store::commit_log::LogPosition;
 use raftmq_raft_store::commit_log::format::FrameKind;
@@ -43,7 +43,7 @@ fn tar(action: &str, archive: &Path, directory: &Path, what: &[&str]) {
 
 /// A node that is alone in its group, and leads.
 async fn start(directory: &Path) -> (RaftGroup, Arc<SharedState>) {
-    let config = GroupConfig {
+    let config = RaftConfig {
         cluster: "DefaultCluster".to_owned(),
         group: "broker-a".to_owned(),
         node_id: 1,

@@ -14,9 +14,9 @@ fn replica(group: Command) -> Replica {
     let mut replica = setup::with(group);
     setup::send_fifo(&mut replica, 2, &["a1", "b1", "a2", "b2"]);
     let part = wire::QueueCheckout {
-        taken_groups: vec![setup::group_of("a"), setup::group_of("b")],
+        taken_message_groups: vec![setup::message_group_of("a"), setup::message_group_of("b")],
         held: vec![2, 3],
-        held_groups: vec![setup::group_of("a"), setup::group_of("b")],
+        held_message_groups: vec![setup::message_group_of("a"), setup::message_group_of("b")],
         ..commands::fresh(0, 4, &[0, 1])
     };
     let checkout = commands::checkout(1_000, vec![part]);
@@ -46,7 +46,7 @@ fn what_was_out_is_forgotten_and_comes_as_if_for_the_first_time() {
     let reply = setup::one(&mut replica, 5, Command::ChangeInvisible(change));
     assert_eq!(reply, CommandReply::Rejected(Rejection::ReceiptExpired));
     let part = wire::QueueCheckout {
-        taken_groups: vec![setup::group_of("a")],
+        taken_message_groups: vec![setup::message_group_of("a")],
         ..commands::fresh(0, 1, &[0])
     };
     let granted = setup::check_out(&mut replica, 6, part);
@@ -82,7 +82,7 @@ fn message_groups_are_free_after_a_reset() {
     // Behind a1 and b1, which will never be acknowledged.
     setup::one(&mut replica, 4, commands::reset(2));
     let part = wire::QueueCheckout {
-        taken_groups: vec![setup::group_of("a"), setup::group_of("b")],
+        taken_message_groups: vec![setup::message_group_of("a"), setup::message_group_of("b")],
         ..commands::fresh(2, 4, &[2, 3])
     };
     assert_eq!(setup::offsets(&setup::check_out(&mut replica, 5, part)), [2, 3]);

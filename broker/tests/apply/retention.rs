@@ -243,11 +243,11 @@ fn what_a_group_abandoned_goes_in_the_end() {
     let hold = |since_ms: u64| {
         let mut replica = setup::with(commands::fifo_group("g", 3));
         setup::send_fifo(&mut replica, 2, &["a1", "a2"]);
-        let group = setup::group_of("a");
+        let message_group = setup::message_group_of("a");
         let part = wire::QueueCheckout {
-            taken_groups: vec![group],
+            taken_message_groups: vec![message_group],
             held: vec![1],
-            held_groups: vec![group],
+            held_message_groups: vec![message_group],
             ..commands::fresh(0, 2, &[0])
         };
         setup::check_out(&mut replica, 3, part);

@@ -34,11 +34,11 @@ pub fn send(replica: &mut Replica, time_ms: u64, ids: &[&str]) -> Vec<Sent> {
 pub fn send_fifo(replica: &mut Replica, time_ms: u64, ids: &[&str]) {
     let messages = ids
         .iter()
-        .map(|id| NewMessage { message_group_hash: group_of(id), ..commands::message(id) });
+        .map(|id| NewMessage { message_group_hash: message_group_of(id), ..commands::message(id) });
     one(replica, time_ms, commands::send(messages.collect()));
 }
 
-pub fn group_of(id: &str) -> u64 {
+pub fn message_group_of(id: &str) -> u64 {
     u64::from(id.as_bytes()[0])
 }
 

@@ -129,21 +129,21 @@ async fn policies_count_on_every_node_within_a_second() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_is_not_taken_for_a_peer() {
-    fn as_peer<T>(mut request: Request<T>, group_id: u64) -> Request<T> {
+    fn as_peer<T>(mut request: Request<T>, broker_group_id: u64) -> Request<T> {
         let headers = request.metadata_mut();
         headers.insert("x-raftmq-relayed", "1".parse().unwrap());
-        headers.insert("raftmq-group", format!("{group_id:016x}").parse().unwrap());
+        headers.insert("raftmq-group", format!("{broker_group_id:016x}").parse().unwrap());
         request
     }
     let cluster = start_with(1, |_| ()).await;
     let ask = by("admin", wire::ClusterStatusRequest {});
     let status = cluster.admin(0).await.cluster_status(ask).await.unwrap().into_inner();
-    let group_id = status.members[0].status.as_ref().unwrap().group_id;
+    let broker_group_id = status.members[0].status.as_ref().unwrap().group_id;
 
     let mut client = cluster.client(0).await;
     let send = || v2::SendMessageRequest { messages: vec![message("t", "1", "x")] };
     for request in [cluster::request(send(), PATIENCE), by("app", send())] {
-        let answer = client.send_message(as_peer(request, group_id)).await.unwrap();
+        let answer = client.send_message(as_peer(request, broker_group_id)).await.unwrap();
         assert_eq!(code(&answer.get_ref().status), Code::Unauthorized);
     }
 
@@ -154,7 +154,7 @@ async fn a_client_is_not_taken_for_a_peer() {
     {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
         let mut relay = RelayClient::new(endpoint.connect().await.unwrap());
-        let request = as_peer(by("app", wire::ChangedGroups::default()), group_id);
+        let request = as_peer(by("app", wire::ChangedGroups::default()), broker_group_id);
         let answer = relay.notify_members(request).await;
         assert_eq!(answer.err().map_or(Grpc::Ok, |status| status.code()), expected, "{address}");
     }

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftmq_broker::Config;
-use raftmq_broker::GroupEnd;
+use raftmq_broker::RaftEnd;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::MessageType;
@@ -227,7 +227,7 @@ async fn a_group_has_the_feature_level_of_its_last_node_and_takes_nobody_older()
     let node = cluster.nodes[2].take().unwrap();
     let end = tokio::time::timeout(cluster::PATIENCE, node.failed()).await.expect("it goes on");
     node.stop().await;
-    let GroupEnd::Refused(why) = end else { panic!("{end:?}") };
+    let RaftEnd::Refused(why) = end else { panic!("{end:?}") };
     let both = format!("with feature level {old}, and its group uses level {new}: start it with");
     assert!(why.starts_with("node 3 has raftmq ") && why.contains(&both), "{why}");
 

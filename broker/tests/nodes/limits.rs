@@ -225,7 +225,7 @@ async fn memory_bytes(cluster: &Cluster, node: usize, component: &str) -> usize 
 async fn nodes_that_fetch_or_relay_keep_their_connections_when_the_peer_port_is_full() {
     const CONNECTIONS_MAX: usize = 32;
     let cluster = Cluster::start_with(1, |config| config.descriptors = 512).await;
-    let group_id = cluster.status(0).await[0].group_id;
+    let broker_group_id = cluster.status(0).await[0].group_id;
     let address = &cluster.configs[0].peer_listen;
     let connect = async || {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
@@ -233,11 +233,11 @@ async fn nodes_that_fetch_or_relay_keep_their_connections_when_the_peer_port_is_
     };
     let mut fetching = PeerClient::new(connect().await);
     let mut read = tonic::Request::new(wire::ReadLogRequest::default());
-    read.metadata_mut().insert("raftmq-to", format!("{group_id:016x}/0/").parse().unwrap());
+    read.metadata_mut().insert("raftmq-to", format!("{broker_group_id:016x}/0/").parse().unwrap());
     fetching.read_log(read).await.unwrap();
     let mut relaying = AdminClient::new(connect().await);
     let mut ask = tonic::Request::new(wire::ClusterStatusRequest {});
-    ask.metadata_mut().insert("raftmq-group", format!("{group_id:016x}").parse().unwrap());
+    ask.metadata_mut().insert("raftmq-group", format!("{broker_group_id:016x}").parse().unwrap());
     relaying.cluster_status(ask).await.unwrap();
 
     let mut strangers = Vec::new();

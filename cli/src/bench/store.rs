@@ -11,8 +11,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use raftmq_raft_store::FlushMode;
-use raftmq_raft_store::GroupConfig;
 use raftmq_raft_store::Leadership;
+use raftmq_raft_store::RaftConfig;
 use raftmq_raft_store::RaftGroup;
 use raftmq_raft_store::Reply;
 use raftmq_raft_store::apply::Apply;
@@ -111,7 +111,7 @@ pub async fn run(args: StoreArgs, output: OutputArgs) -> Result<(), Failure> {
 
 async fn measure(args: &StoreArgs, directory: PathBuf) -> Result<Report, Failure> {
     let plan = Plan::new(args.concurrency, 0.0, 1.0, args.seconds)?;
-    let config = GroupConfig {
+    let config = RaftConfig {
         cluster: "bench".to_owned(),
         group: "store".to_owned(),
         node_id: 1,
@@ -138,8 +138,8 @@ async fn measure(args: &StoreArgs, directory: PathBuf) -> Result<Report, Failure
         |_| Failure::failed(format!("the disk of {} is full, or hangs", args.dir.display()));
     let starting = RaftGroup::start(config, Box::new(Counting));
     let started = tokio::time::timeout(WAIT_MAX, starting).await.map_err(stuck)?;
-    let group = started.map_err(Failure::failed)?;
-    let mut leadership = group.leadership();
+    let raft = started.map_err(Failure::failed)?;
+    let mut leadership = raft.leadership();
     let leads = leadership.wait_for(|now| matches!(now, Leadership::Local { .. }));
     let led = matches!(tokio::time::timeout(WAIT_MAX, leads).await, Ok(Ok(_)));
     if !led {
@@ -147,14 +147,14 @@ async fn measure(args: &StoreArgs, directory: PathBuf) -> Result<Report, Failure
     }
 
     let entry = random_body(args.body_bytes * args.messages_per_entry);
-    let (handle, count) = (group.handle(), u64::from(args.messages_per_entry));
+    let (handle, count) = (raft.handle(), u64::from(args.messages_per_entry));
     let measuring = plan.run(move |_| {
         let (handle, entry) = (handle.clone(), entry.clone());
         async move { handle.propose(entry).await.map(|_| count).map_err(|_| "propose") }
     });
     let within = Duration::from_secs_f64(args.seconds) + WAIT_MAX;
     let measured = tokio::time::timeout(within, measuring).await;
-    group.shutdown().await;
+    raft.shutdown().await;
     let measured = measured.map_err(stuck)?;
     Ok(Report {
         bench: "store",

@@ -57,7 +57,7 @@ pub struct Admin {
     timeout: Duration,
     credentials: Option<Credentials>,
     /// The broker group that calls are about. `None`: that of the node that answers.
-    group: Option<String>,
+    broker_group: Option<String>,
 }
 
 /// An admin call that failed.
@@ -98,7 +98,7 @@ pub enum AdminError {
     Address(CallError),
     /// No request can name this broker group. Nobody was asked.
     #[error("broker group {0:?} cannot be asked for: its name has characters that are not ASCII")]
-    Group(String),
+    BrokerGroup(String),
 }
 
 struct Causes<'a>(&'a [(String, String)]);
@@ -117,35 +117,35 @@ impl Admin {
     /// `addresses` are `host:port`, at least one.
     pub fn new(addresses: Vec<String>) -> Self {
         let (first, credentials) = (Arc::default(), super::credentials());
-        Self { addresses, first, timeout: TIMEOUT, credentials, group: None }
+        Self { addresses, first, timeout: TIMEOUT, credentials, broker_group: None }
     }
 
     /// The same for another broker group of the cluster.
-    pub fn of_group(&self, name: impl Into<String>) -> Self {
-        Self { group: Some(name.into()), ..self.clone() }
+    pub fn of_broker_group(&self, name: impl Into<String>) -> Self {
+        Self { broker_group: Some(name.into()), ..self.clone() }
     }
 
     /// The same for a broker group as [`Self::each`] names it.
     pub fn of_part(&self, name: &str) -> Self {
-        if name.is_empty() { self.clone() } else { self.of_group(name) }
+        if name.is_empty() { self.clone() } else { self.of_broker_group(name) }
     }
 
     /// The broker group that was chosen.
-    pub fn group(&self) -> Option<&str> {
-        self.group.as_deref().filter(|name| !name.is_empty())
+    pub fn broker_group(&self) -> Option<&str> {
+        self.broker_group.as_deref().filter(|name| !name.is_empty())
     }
 
     /// The same for the node that answers first: for its broker group, unless one was chosen.
     pub fn of_node(&self) -> Self {
-        self.of_group(self.group.clone().unwrap_or_default())
+        self.of_broker_group(self.broker_group.clone().unwrap_or_default())
     }
 
     /// The same for each broker group of the cluster, or for the one that was chosen.
-    pub async fn by_group(&self) -> Vec<Self> {
-        let groups = self.groups_to_ask().await;
-        match groups.is_empty() {
+    pub async fn by_broker_group(&self) -> Vec<Self> {
+        let broker_groups = self.broker_groups_to_ask().await;
+        match broker_groups.is_empty() {
             true => vec![self.clone()],
-            false => groups.into_iter().map(|group| self.of_group(group.name)).collect(),
+            false => broker_groups.into_iter().map(|it| self.of_broker_group(it.name)).collect(),
         }
     }
 
@@ -179,13 +179,13 @@ impl Admin {
         request: Req,
         call: impl AdminCall<Req, Res>,
     ) -> Result<Res, AdminError> {
-        let group = self.group.as_ref().map(|name| {
+        let broker_group = self.broker_group.as_ref().map(|name| {
             // Without it, the group that answers would do what is meant for another one.
             let value = name.parse::<AsciiMetadataValue>().ok();
             // Other bytes would be sent, and not be understood.
-            value.filter(|_| name.is_ascii()).ok_or_else(|| AdminError::Group(name.clone()))
+            value.filter(|_| name.is_ascii()).ok_or_else(|| AdminError::BrokerGroup(name.clone()))
         });
-        let group = group.transpose()?;
+        let broker_group = broker_group.transpose()?;
         let (mut causes, mut has_answered) = (Vec::new(), false);
         let count = self.addresses.len();
         let first = self.first.load(Ordering::Relaxed);
@@ -203,8 +203,8 @@ impl Admin {
             if let Some(credentials) = &self.credentials {
                 credentials.sign(request.metadata_mut());
             }
-            if let Some(group) = &group {
-                request.metadata_mut().insert(BROKER_GROUP_HEADER, group.clone());
+            if let Some(broker_group) = &broker_group {
+                request.metadata_mut().insert(BROKER_GROUP_HEADER, broker_group.clone());
             }
             match tokio::time::timeout(self.timeout, call(&mut node, request)).await {
                 Ok(Ok(response)) => {
@@ -239,13 +239,13 @@ impl Admin {
         let request = ListBrokerGroupsRequest {};
         let listed = self.call(request, AdminClient::list_broker_groups).await;
         // The call that needs the list fails as well, and reports why.
-        let groups = listed.map_or_else(|_| Vec::new(), |listed| listed.groups);
-        if groups.len() > 1 { groups } else { Vec::new() }
+        let broker_groups = listed.map_or_else(|_| Vec::new(), |listed| listed.groups);
+        if broker_groups.len() > 1 { broker_groups } else { Vec::new() }
     }
 
     /// The broker groups to ask one by one. None when one was chosen, or there is only one.
-    async fn groups_to_ask(&self) -> Vec<BrokerGroup> {
-        match self.group {
+    async fn broker_groups_to_ask(&self) -> Vec<BrokerGroup> {
+        match self.broker_group {
             Some(_) => Vec::new(),
             None => self.broker_groups().await,
         }
@@ -281,14 +281,14 @@ impl Admin {
         request: Req,
         call: impl AdminCall<Req, Res>,
     ) -> Answers<Res> {
-        let groups = self.groups_to_ask().await;
-        if groups.is_empty() {
+        let broker_groups = self.broker_groups_to_ask().await;
+        if broker_groups.is_empty() {
             return vec![(String::new(), self.call(request, call).await)];
         }
-        let asked = Vec::from_iter(groups.iter().map(|group| self.of_group(&group.name)));
-        let answers = asked.iter().map(|group| group.call(request.clone(), &call));
+        let asked = Vec::from_iter(broker_groups.iter().map(|it| self.of_broker_group(&it.name)));
+        let answers = asked.iter().map(|it| it.call(request.clone(), &call));
         let answers = join_all(answers).await;
-        groups.into_iter().map(|group| group.name).zip(answers).collect()
+        broker_groups.into_iter().map(|it| it.name).zip(answers).collect()
     }
 
     /// Asks one broker group after the other, until one has what the request is about.
@@ -304,8 +304,8 @@ impl Admin {
         if !answer.as_ref().is_err_and(AdminError::is_not_found) {
             return answer;
         }
-        for group in self.groups_to_ask().await {
-            let other = self.of_group(group.name).call(request.clone(), &call).await;
+        for broker_group in self.broker_groups_to_ask().await {
+            let other = self.of_broker_group(broker_group.name).call(request.clone(), &call).await;
             if !other.as_ref().is_err_and(AdminError::is_not_found) {
                 return other;
             }
@@ -433,8 +433,8 @@ mod tests {
     #[tokio::test]
     async fn a_group_that_cannot_be_named_is_not_taken_for_the_one_that_answers() {
         // With a dash as word processors write it.
-        let admin = Admin::new(vec!["127.0.0.1:1".to_owned()]).of_group("broker\u{2013}b");
+        let admin = Admin::new(vec!["127.0.0.1:1".to_owned()]).of_broker_group("broker\u{2013}b");
         let listed = admin.call(ListTopicsRequest::default(), AdminClient::list_topics);
-        assert!(matches!(listed.await, Err(AdminError::Group(_))));
+        assert!(matches!(listed.await, Err(AdminError::BrokerGroup(_))));
     }
 }

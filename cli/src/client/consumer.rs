@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raftmq_proto::route::group_of;
+use raftmq_proto::route::broker_group_of;
 use raftmq_proto::v2::AckMessageEntry;
 use raftmq_proto::v2::ClientType;
 use raftmq_proto::v2::FilterExpression;
@@ -102,7 +102,7 @@ pub struct Consumer {
     pub(crate) options: ConsumerOptions,
     pub(crate) links: Links,
     next_queue: AtomicUsize,
-    next_group: AtomicUsize,
+    next_broker_group: AtomicUsize,
 }
 
 impl Consumer {
@@ -120,8 +120,8 @@ impl Consumer {
         let subscription = PubSub::Subscription(subscription(&options));
         let links =
             Links::start(endpoints, topic, REQUEST_TIMEOUT, client_type, subscription).await?;
-        let (next_queue, next_group) = (AtomicUsize::new(0), AtomicUsize::new(0));
-        let consumer = Self { options, links, next_queue, next_group };
+        let (next_queue, next_broker_group) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        let consumer = Self { options, links, next_queue, next_broker_group };
         if !consumer.options.lite_topics.is_empty() {
             consumer.subscribe_lite().await?;
         }
@@ -137,7 +137,7 @@ impl Consumer {
             lite_topic_set: self.options.lite_topics.clone(),
             ..SyncLiteSubscriptionRequest::default()
         };
-        for group in self.links.route.current().by_group() {
+        for broker_group in self.links.route.current().by_broker_group() {
             let subscribe = |link: Link| {
                 let (request, settings) = (request.clone(), &self.links.settings);
                 async move {
@@ -145,7 +145,7 @@ impl Consumer {
                     link.subscribe_lite(request).await
                 }
             };
-            first_answer(self.links.to_all(&group)?, subscribe).await?;
+            first_answer(self.links.to_all(&broker_group)?, subscribe).await?;
         }
         Ok(())
     }
@@ -179,13 +179,17 @@ impl Consumer {
     /// # Cancel safety
     /// See [`Consumer::receive`].
     pub async fn receive_in_turn(&self, receive: ReceiveOptions) -> Result<Received, CallError> {
-        let groups = self.links.route.current().by_group();
-        if groups.len() < 2 {
+        let broker_groups = self.links.route.current().by_broker_group();
+        if broker_groups.len() < 2 {
             return self.receive(receive).await;
         }
-        let turn = self.next_group.fetch_add(1, Ordering::Relaxed);
+        let turn = self.next_broker_group.fetch_add(1, Ordering::Relaxed);
         let wait = receive.wait.min(TURN);
-        self.receive_by(&groups[turn % groups.len()], ReceiveOptions { wait, ..receive }).await
+        self.receive_by(
+            &broker_groups[turn % broker_groups.len()],
+            ReceiveOptions { wait, ..receive },
+        )
+        .await
     }
 
     async fn receive_by(
@@ -215,7 +219,7 @@ impl Consumer {
     ) -> Result<Vec<Result<(), CallError>>, CallError> {
         let Some(first) = deliveries.first() else { return Ok(Vec::new()) };
         let entries: Vec<_> = deliveries.iter().map(ack_entry).collect();
-        let links = self.links_to_group_of(&first.broker_name)?;
+        let links = self.links_to_broker_group_of(&first.broker_name)?;
         let ack = |link: Link| {
             let (entries, settings) = (entries.clone(), &self.links.settings);
             let group = resource(&self.options.group);
@@ -269,12 +273,12 @@ impl Consumer {
 
     /// The broker of that name and then the other nodes of its group, any of which passes receipts
     /// on to the leader.
-    fn links_to_group_of(&self, broker_name: &str) -> Result<Vec<Link>, CallError> {
+    fn links_to_broker_group_of(&self, broker_name: &str) -> Result<Vec<Link>, CallError> {
         let route = self.links.route.current();
         let mut brokers: Vec<_> = route
             .brokers
             .iter()
-            .filter(|broker| group_of(&broker.name) == group_of(broker_name))
+            .filter(|broker| broker_group_of(&broker.name) == broker_group_of(broker_name))
             .collect();
         brokers.sort_by_key(|broker| broker.name != broker_name);
         let mut links = brokers

@@ -49,7 +49,9 @@ pub async fn round_trip(address: &str) -> Result<Duration, CallError> {
 ///
 /// # Errors
 /// [`CallError`] when nobody does.
-pub async fn groups(address: &str) -> Result<Option<(Vec<GroupRoute>, Vec<String>)>, CallError> {
+pub async fn broker_groups(
+    address: &str,
+) -> Result<Option<(Vec<GroupRoute>, Vec<String>)>, CallError> {
     let mut server =
         NameServerClient::new(channel(address)?).max_decoding_message_size(ANSWER_BYTES_MAX);
     let listed = async {

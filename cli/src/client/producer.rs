@@ -197,8 +197,8 @@ impl Producer {
         };
         let mut failure = CallError::NoAddress;
         // Only the broker group that stored the message knows the handle.
-        for group in self.links.route.current().by_group() {
-            match first_answer(self.links.to_all(&group)?, recall).await {
+        for broker_group in self.links.route.current().by_broker_group() {
+            match first_answer(self.links.to_all(&broker_group)?, recall).await {
                 Ok(message_id) => return Ok(message_id),
                 // A group that does not answer may have it.
                 Err(_) if failure.is_worth_retrying() => (),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
-use raftmq_proto::route::group_of;
+use raftmq_proto::route::broker_group_of;
 use raftmq_proto::v2::MessageQueue;
 use raftmq_proto::v2::Permission;
 use tokio::sync::Notify;
@@ -52,13 +52,13 @@ pub struct Broker {
 
 impl Route {
     /// One for each broker group, with its queues and brokers alone.
-    pub(crate) fn by_group(&self) -> Vec<Route> {
-        let mut groups: BTreeMap<&str, Vec<MessageQueue>> = BTreeMap::new();
+    pub(crate) fn by_broker_group(&self) -> Vec<Route> {
+        let mut broker_groups: BTreeMap<&str, Vec<MessageQueue>> = BTreeMap::new();
         for queue in &self.queues {
-            let group = group_of(&self.brokers[queue.broker].name);
-            groups.entry(group).or_default().push(queue.wire.clone());
+            let broker_group = broker_group_of(&self.brokers[queue.broker].name);
+            broker_groups.entry(broker_group).or_default().push(queue.wire.clone());
         }
-        groups.into_values().map(Self::from_wire).collect()
+        broker_groups.into_values().map(Self::from_wire).collect()
     }
 
     /// Reads the answer of a server, and leaves out queues without a usable broker.
@@ -175,14 +175,14 @@ mod tests {
             is_silent: false,
             remoting_port: 0,
         };
-        let group = GroupRoute {
+        let broker_group = GroupRoute {
             leader_id: 2,
             members: vec![member(1), member(2)],
             ..GroupRoute::default()
         };
         let topic = RouteTopic { queue_count: 3, ..RouteTopic::default() };
         let resource = Resource::default();
-        let queues = message_queues(&group, &topic, &resource, Shape::OneAddress);
+        let queues = message_queues(&broker_group, &topic, &resource, Shape::OneAddress);
         let route = Route::from_wire(queues.collect());
         let brokers: Vec<_> = route.brokers.iter().map(|b| (&*b.name, &*b.address)).collect();
         assert_eq!(brokers, [("a-2", "[::1]:8083"), ("a-1", "[::1]:8082")]);

@@ -44,7 +44,7 @@ Examples:
   raftmq backup restore /backups --data-dir ./restored --until 2026-01-31T10:00:00Z
 
 A backup holds a whole broker group. The second one in the same place copies only what is new. What is restored is
-a new group with one node, to which others are added: docs/backup.md.";
+a new broker group with one node, to which others are added: docs/backup.md.";
 
 /// Back up a broker group while it serves, and restore it.
 #[derive(Args)]
@@ -77,7 +77,7 @@ struct Choice {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Copy the group at --admin; a follower does it, if one answers there
+    /// Copy the broker group at --admin; a follower does it, if one answers there
     Create {
         #[command(flatten)]
         at: BackupLocation,
@@ -97,7 +97,7 @@ enum Verb {
         #[arg(long, value_name = "DIRECTORY")]
         scratch: Option<PathBuf>,
     },
-    /// Restore a backup into an empty data directory, for the first node of a new group
+    /// Restore a backup into an empty data directory, for the first node of a new broker group
     Restore {
         #[command(flatten)]
         at: BackupLocation,
@@ -106,7 +106,7 @@ enum Verb {
         /// Data directory of the node; made when it is missing
         #[arg(long, value_name = "DIRECTORY")]
         data_dir: PathBuf,
-        /// The group as it was at this time [default: as in the backup]
+        /// The broker group as it was at this time [default: as in the backup]
         #[arg(long, value_parser = quantity::time, value_name = "TIME")]
         until: Option<SystemTime>,
     },
@@ -137,7 +137,7 @@ pub async fn run(args: BackupArgs) -> Result<(), Failure> {
         }
         Verb::Verify { at, choice, scratch } => {
             let store = Store::open(&at.place)?;
-            let backups = manifest::of_one_group(&store, choice.backup.as_deref()).await?;
+            let backups = manifest::of_one_broker_group(&store, choice.backup.as_deref()).await?;
             let plan = Plan::new(&backups, u64::MAX)?;
             let name = format!("raftmq-verify-{}", std::process::id());
             let directory = scratch.unwrap_or_else(std::env::temp_dir).join(name);
@@ -164,7 +164,7 @@ pub async fn run(args: BackupArgs) -> Result<(), Failure> {
         }
         Verb::Restore { at, choice, data_dir, until } => {
             let store = Store::open(&at.place)?;
-            let backups = manifest::of_one_group(&store, choice.backup.as_deref()).await?;
+            let backups = manifest::of_one_broker_group(&store, choice.backup.as_deref()).await?;
             let until_ms = until.map(quantity::since_1970_ms).transpose();
             let until_ms = until_ms.map_err(Failure::usage)?.unwrap_or(u64::MAX);
             let plan = Plan::new(&backups, until_ms)?;
@@ -172,8 +172,8 @@ pub async fn run(args: BackupArgs) -> Result<(), Failure> {
             output.print(&RestoredView::new(&backups, restored, Some(data_dir)), |view| {
                 let directory = view.data_dir.as_deref().unwrap_or_default();
                 format!(
-                    "{directory} shows the group as it was at {}\n\
-                     Start a node there with its usual configuration: it begins a new group, and `raftmq cluster \
+                    "{directory} shows the broker group as it was at {}\n\
+                     Start a node there with its usual configuration: it begins a new broker group, and `raftmq cluster \
                      add-node` brings others.\n  raftmq broker --data-dir {}",
                     view.last_written,
                     names::quoted(directory)
@@ -262,8 +262,10 @@ impl Meter {
 struct BackupView {
     name: String,
     cluster: String,
-    group: String,
-    group_id: String,
+    #[serde(rename = "group")]
+    broker_group: String,
+    #[serde(rename = "group_id")]
+    broker_group_id: String,
     node_id: u64,
     begun: String,
     /// When the last command in it was written.
@@ -283,8 +285,8 @@ impl From<Manifest> for BackupView {
             last_index: last.last_index,
             bytes: backup.bytes(),
             cluster: backup.cluster,
-            group: backup.group,
-            group_id: backup.group_id,
+            broker_group: backup.broker_group,
+            broker_group_id: backup.broker_group_id,
             node_id: backup.node_id,
         }
     }
@@ -314,7 +316,7 @@ fn text(backups: &[BackupView]) -> String {
     for backup in backups {
         table.row([
             backup.name.clone(),
-            backup.group_id.clone(),
+            backup.broker_group_id.clone(),
             backup.last_written.clone(),
             backup.last_index.to_string(),
             output::bytes(backup.bytes),

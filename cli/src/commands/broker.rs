@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use raftmq_broker::Broker;
-use raftmq_broker::GroupEnd;
+use raftmq_broker::RaftEnd;
 
 use crate::config::BrokerKeys;
 use crate::config::ConfigArgs;
@@ -18,7 +18,7 @@ use crate::recorder;
 use crate::stop;
 
 const AFTER_HELP: &str = "\
-A group of three, on each machine with its own node_id, client_advertise and data_dir:
+A broker group of three, on each machine with its own node_id, client_advertise and data_dir:
   raftmq broker --node-id 1 --client-listen 0.0.0.0:8081 --client-advertise broker-1:8081 \\
     --peer-listen 0.0.0.0:8082 --name-servers namesrv-1:8081,namesrv-2:8081 \\
     --members 1=broker-1:8082,2=broker-2:8082,3=broker-3:8082
@@ -69,11 +69,11 @@ pub async fn run(args: BrokerArgs) -> Result<(), Failure> {
             Ok(())
         }
         end = broker.failed() => match end {
-            GroupEnd::Refused(why) => {
+            RaftEnd::Refused(why) => {
                 broker.stop().await;
                 Err(Failure::usage(why))
             }
-            GroupEnd::Failed(why) => {
+            RaftEnd::Failed(why) => {
                 raftmq_broker::end_process(&format!("{name} ended: {why}"))
             }
         },

@@ -82,9 +82,9 @@ enum Verb {
         #[arg(long, value_name = "NODE ID")]
         from: Option<u64>,
     },
-    /// Prepare to stop a node: hand leadership over, and wait until the group can spare it
+    /// Prepare to stop a node: hand leadership over, and wait until the broker group can spare it
     ///
-    /// The group can spare one node at a time, while all others are ready. End the node's process within 15 s: after that,
+    /// The broker group can spare one node at a time, while all others are ready. End the node's process within 15 s: after that,
     /// another one may stop. Only the leader changes: there is nothing to undo.
     DrainNode {
         /// The node that is to stop
@@ -127,7 +127,7 @@ enum Verb {
     DrainGroup(drain_group::DrainGroupArgs),
     /// Build a snapshot on the first node that answers at --admin
     Snapshot,
-    /// Make a new group from a surviving node, when the majority is gone for good
+    /// Make a new broker group from a surviving node, when the majority is gone for good
     ///
     /// Reads the data of nodes that are down. Without --execute it changes nothing, and says what each of them has
     /// and what may be missing.
@@ -138,9 +138,9 @@ pub async fn run(args: ClusterArgs) -> Result<(), Failure> {
     let (admin, output) = (args.admin.admin(), args.output);
     match args.verb {
         Verb::Status => {
-            let groups = whole_cluster(&admin).await?;
-            output.print(&groups, |groups| {
-                groups.iter().map(group_text).collect::<Vec<_>>().join("\n")
+            let broker_groups = whole_cluster(&admin).await?;
+            output.print(&broker_groups, |broker_groups| {
+                broker_groups.iter().map(broker_group_text).collect::<Vec<_>>().join("\n")
             })
         }
         Verb::TransferLeader { to, from } => {
@@ -156,7 +156,7 @@ pub async fn run(args: ClusterArgs) -> Result<(), Failure> {
         Verb::DrainNode { node_id, wait } => {
             drain_node(&admin, output, node_id, wait).await?;
             output.print(&json!({ "drained_node_id": node_id }), |_| {
-                format!("the group can spare node {node_id}")
+                format!("the broker group can spare node {node_id}")
             })
         }
         Verb::AddNode { peer_address } => {
@@ -202,8 +202,8 @@ async fn drain_node(
     loop {
         let request = ClusterStatusRequest {};
         let asked = admin.call(request, AdminClient::cluster_status).await;
-        let group = match asked {
-            Ok(group) => group,
+        let broker_group = match asked {
+            Ok(broker_group) => broker_group,
             // The node may only be overloaded, and still lead. One that is silent for longer hangs, or has not started.
             Err(error)
                 if may_pass(&error) && led.elapsed() < SILENCE_MAX && begun.elapsed() < wait =>
@@ -214,18 +214,18 @@ async fn drain_node(
             }
             Err(error) => return Err(error.into()),
         };
-        if !group.members.iter().any(|member| member.node_id == node_id) {
-            let text = format!("broker group {} has no node {node_id}", group.group);
+        if !broker_group.members.iter().any(|member| member.node_id == node_id) {
+            let text = format!("broker group {} has no node {node_id}", broker_group.group);
             return Err(Failure::new(Exit::NotFound, text));
         }
-        let mut missing = missing_without(&group, node_id);
-        let leader_id = leader(&group).map(|leader| leader.node_id);
+        let mut missing = missing_without(&broker_group, node_id);
+        let leader_id = leader(&broker_group).map(|leader| leader.node_id);
         if leader_id.is_some() {
             led = Instant::now();
         }
         // The leader decides: two nodes that ask at the same moment both find the others ready.
-        let may_stop = missing.is_empty() && is_voter(&group, node_id);
-        if (may_stop || leader_id == Some(node_id)) && group.members.len() > 1 {
+        let may_stop = missing.is_empty() && is_voter(&broker_group, node_id);
+        if (may_stop || leader_id == Some(node_id)) && broker_group.members.len() > 1 {
             let request =
                 TransferLeaderCommand { to_node_id: 0, from_node_id: node_id, is_stopping: true };
             let let_stop = admin.call(request, AdminClient::transfer_leader).await;
@@ -237,7 +237,7 @@ async fn drain_node(
         let missing = missing.join(", ");
         // Without a leader for so long, the group serves nobody, whether this node runs or not.
         if begun.elapsed() >= wait || led.elapsed() >= SILENCE_MAX {
-            let text = format!("the group cannot spare node {node_id}: {missing}");
+            let text = format!("the broker group cannot spare node {node_id}: {missing}");
             return Err(Failure::new(Exit::Unavailable, text).hint(
                 "bring the others back first. One that is gone for good: raftmq cluster remove-node, or replace-node",
             ));
@@ -248,17 +248,17 @@ async fn drain_node(
 }
 
 /// Whether a node is a voter. Without its status, it counts as one.
-fn is_voter(group: &ClusterStatusResponse, node_id: u64) -> bool {
-    let own = statuses(group).find(|status| status.node_id == node_id);
+fn is_voter(broker_group: &ClusterStatusResponse, node_id: u64) -> bool {
+    let own = statuses(broker_group).find(|status| status.node_id == node_id);
     own.is_none_or(|own| own.membership == "voter")
 }
 
 /// Why the group cannot spare a node: what is wrong with each of the others.
-fn missing_without(group: &ClusterStatusResponse, node_id: u64) -> Vec<String> {
-    if !is_voter(group, node_id) {
+fn missing_without(broker_group: &ClusterStatusResponse, node_id: u64) -> Vec<String> {
+    if !is_voter(broker_group, node_id) {
         return Vec::new();
     }
-    let others = group.members.iter().filter(|member| member.node_id != node_id);
+    let others = broker_group.members.iter().filter(|member| member.node_id != node_id);
     let missing = others.filter_map(|member| match &member.status {
         None => Some(format!("node {} does not answer", member.node_id)),
         Some(status) if status.not_ready.is_empty() => None,
@@ -299,7 +299,7 @@ async fn add(
 /// Removes a node and waits until it is gone.
 async fn remove(admin: &Admin, output: OutputArgs, node_id: u64) -> Result<(), Failure> {
     // While its group elects a leader, or when the first node at --admin is down, another group would answer.
-    if admin.group().is_none() && !admin.broker_groups().await.is_empty() {
+    if admin.broker_group().is_none() && !admin.broker_groups().await.is_empty() {
         return Err(Failure::usage(format!(
             "several broker groups may have a node {node_id}: name the group with --broker-group"
         )));
@@ -326,7 +326,7 @@ fn may_pass(error: &AdminError) -> bool {
     match error {
         AdminError::Unreachable(_) | AdminError::Unserved(_) | AdminError::Unknown { .. } => true,
         AdminError::Refused { code, .. } => *code == tonic::Code::ResourceExhausted,
-        AdminError::Address(_) | AdminError::Group(_) => false,
+        AdminError::Address(_) | AdminError::BrokerGroup(_) => false,
     }
 }
 
@@ -363,27 +363,27 @@ pub async fn status(admin: &Admin) -> Result<Vec<ClusterStatusResponse>, Failure
         }
     }
     match (answers.is_empty(), failure) {
-        (false, _) => Ok(by_group(answers)),
+        (false, _) => Ok(by_broker_group(answers)),
         (true, Some(error)) => Err(error.into()),
         (true, None) => Err(AdminError::Unreachable(causes).into()),
     }
 }
 
 /// The answer for each group of the node which reaches most members. Two groups may have the same name by mistake.
-fn by_group(answers: Vec<ClusterStatusResponse>) -> Vec<ClusterStatusResponse> {
+fn by_broker_group(answers: Vec<ClusterStatusResponse>) -> Vec<ClusterStatusResponse> {
     let reached = |status: &ClusterStatusResponse| {
         status.members.iter().filter(|member| member.unreachable.is_empty()).count()
     };
-    let mut groups: BTreeMap<(String, String, u64), ClusterStatusResponse> = BTreeMap::new();
+    let mut broker_groups: BTreeMap<(String, String, u64), ClusterStatusResponse> = BTreeMap::new();
     for status in answers {
         let key = (status.cluster.clone(), status.group.clone(), status.group_id);
-        if groups.get(&key).is_none_or(|known| reached(known) < reached(&status)) {
-            groups.insert(key, status);
+        if broker_groups.get(&key).is_none_or(|known| reached(known) < reached(&status)) {
+            broker_groups.insert(key, status);
         }
     }
-    let mut groups = Vec::from_iter(groups.into_values());
+    let mut broker_groups = Vec::from_iter(broker_groups.into_values());
     // A node that belongs to none yet comes first, and says less than those of the group that it is to join.
-    groups.dedup_by(|next, known| {
+    broker_groups.dedup_by(|next, known| {
         let joins =
             known.group_id == 0 && (&known.cluster, &known.group) == (&next.cluster, &next.group);
         if joins {
@@ -391,51 +391,55 @@ fn by_group(answers: Vec<ClusterStatusResponse>) -> Vec<ClusterStatusResponse> {
         }
         joins
     });
-    groups
+    broker_groups
 }
 
 /// The same with all other broker groups that name servers know, and what they know of each group.
 pub async fn of_all(
     admin: &Admin,
 ) -> Result<(Vec<ClusterStatusResponse>, Vec<BrokerGroup>), Failure> {
-    let mut groups = status(admin).await?;
+    let mut broker_groups = status(admin).await?;
     let listed = admin.broker_groups().await;
-    let is_new = |name: &String| !groups.iter().any(|known| known.group == *name);
-    let names = listed.iter().map(|group| group.name.clone()).filter(is_new);
+    let is_new = |name: &String| !broker_groups.iter().any(|known| known.group == *name);
+    let names = listed.iter().map(|it| it.name.clone()).filter(is_new);
     let others = names.collect::<Vec<_>>().into_iter().map(async |name| {
         let request = ClusterStatusRequest {};
-        let group = admin.of_group(name.as_str());
-        let status = group.call(request, AdminClient::cluster_status).await;
+        let broker_group = admin.of_broker_group(name.as_str());
+        let status = broker_group.call(request, AdminClient::cluster_status).await;
         status.inspect_err(|error| {
             warn!(broker_group = name, %error, "the output lacks this broker group");
         })
     });
-    groups.extend(join_all(others).await.into_iter().flatten());
-    Ok((groups, listed))
+    broker_groups.extend(join_all(others).await.into_iter().flatten());
+    Ok((broker_groups, listed))
 }
 
 /// All broker groups, each with what it lacks.
-async fn whole_cluster(admin: &Admin) -> Result<Vec<GroupView>, Failure> {
-    let (groups, listed) = of_all(admin).await?;
-    let is_asked = |group: &ClusterStatusResponse| admin.group().is_none_or(|it| it == group.group);
-    let mut groups: Vec<_> = groups.into_iter().filter(is_asked).map(GroupView::from).collect();
-    if let (Some(name), []) = (admin.group(), &groups[..]) {
+async fn whole_cluster(admin: &Admin) -> Result<Vec<BrokerGroupView>, Failure> {
+    let (broker_groups, listed) = of_all(admin).await?;
+    let is_asked = |broker_group: &ClusterStatusResponse| {
+        admin.broker_group().is_none_or(|it| it == broker_group.group)
+    };
+    let mut broker_groups: Vec<_> =
+        broker_groups.into_iter().filter(is_asked).map(BrokerGroupView::from).collect();
+    if let (Some(name), []) = (admin.broker_group(), &broker_groups[..]) {
         let text = format!("no broker group {name} answers, or name servers do not know it");
         return Err(Failure::new(Exit::NotFound, text).hint("list all: `raftmq cluster status`"));
     }
-    for group in &mut groups {
-        group.is_draining = listed.iter().any(|it| it.name == group.group && it.is_draining);
+    for broker_group in &mut broker_groups {
+        broker_group.is_draining =
+            listed.iter().any(|it| it.name == broker_group.name && it.is_draining);
     }
-    let versions = listed.iter().filter_map(|group| group.definitions);
+    let versions = listed.iter().filter_map(|it| it.definitions);
     let versions: BTreeSet<u64> = versions.map(|version| version.hash).collect();
     if versions.len() > 1 {
-        note_missing(admin, &mut groups).await;
+        note_missing(admin, &mut broker_groups).await;
     }
-    Ok(groups)
+    Ok(broker_groups)
 }
 
 /// Notes which topics and consumer groups others have, as far as groups answer.
-async fn note_missing(admin: &Admin, groups: &mut [GroupView]) {
+async fn note_missing(admin: &Admin, broker_groups: &mut [BrokerGroupView]) {
     let request = ListTopicsRequest::default();
     let topics = admin.each(request, AdminClient::list_topics).await;
     let request = ListGroupsRequest::default();
@@ -454,41 +458,42 @@ async fn note_missing(admin: &Admin, groups: &mut [GroupView]) {
         known.entry(name).or_default().extend(shared);
     }
     let all: BTreeSet<String> = known.values().flatten().cloned().collect();
-    for group in groups {
-        let own = known.get(&group.group);
-        group.missing = own.map_or_else(Vec::new, |own| all.difference(own).cloned().collect());
+    for broker_group in broker_groups {
+        let own = known.get(&broker_group.name);
+        broker_group.missing =
+            own.map_or_else(Vec::new, |own| all.difference(own).cloned().collect());
     }
 }
 
 /// What the leader says of itself; `None`: no node that answers leads, or too few others do.
-pub fn leader(group: &ClusterStatusResponse) -> Option<&NodeStatusResponse> {
-    if !has_majority(group) {
+pub fn leader(broker_group: &ClusterStatusResponse) -> Option<&NodeStatusResponse> {
+    if !has_majority(broker_group) {
         return None;
     }
-    statuses(group).filter(|status| status.role == "leader").max_by_key(|status| status.term)
+    statuses(broker_group).filter(|status| status.role == "leader").max_by_key(|status| status.term)
 }
 
 /// Whether enough nodes answer to elect a leader.
-fn has_majority(group: &ClusterStatusResponse) -> bool {
-    statuses(group).count() * 2 > group.voter_count as usize
+fn has_majority(broker_group: &ClusterStatusResponse) -> bool {
+    statuses(broker_group).count() * 2 > broker_group.voter_count as usize
 }
 
 /// What each node that answers says of itself.
-pub fn statuses(group: &ClusterStatusResponse) -> impl Iterator<Item = &NodeStatusResponse> {
-    group.members.iter().filter_map(|member| member.status.as_ref())
+pub fn statuses(broker_group: &ClusterStatusResponse) -> impl Iterator<Item = &NodeStatusResponse> {
+    broker_group.members.iter().filter_map(|member| member.status.as_ref())
 }
 
 /// Says that a group has no leader, and which of its nodes are missing.
-pub fn without_leader(group: &ClusterStatusResponse) -> String {
-    let missing = group.members.iter().filter(|member| !member.unreachable.is_empty());
+pub fn without_leader(broker_group: &ClusterStatusResponse) -> String {
+    let missing = broker_group.members.iter().filter(|member| !member.unreachable.is_empty());
     let missing: Vec<_> = missing.map(|member| member.node_id.to_string()).collect();
-    let name = &group.group;
-    let why = match (missing.is_empty(), has_majority(group)) {
+    let name = &broker_group.group;
+    let why = match (missing.is_empty(), has_majority(broker_group)) {
         (true, _) => {
             return format!("broker group {name} has no leader, though all its nodes answer");
         }
         (false, true) => "the others have not elected one yet, which takes two seconds".to_owned(),
-        (false, false) => format!("a majority of {} voters is needed", group.voter_count),
+        (false, false) => format!("a majority of {} voters is needed", broker_group.voter_count),
     };
     let silent = match &*missing {
         [one] => format!("node {one} does not answer"),
@@ -498,11 +503,13 @@ pub fn without_leader(group: &ClusterStatusResponse) -> String {
 }
 
 #[derive(Serialize)]
-struct GroupView {
+struct BrokerGroupView {
     cluster: String,
-    group: String,
+    #[serde(rename = "group")]
+    name: String,
     /// Empty: the node that answered belongs to none.
-    group_id: String,
+    #[serde(rename = "group_id")]
+    id: String,
     voter_count: u32,
     /// The lowest one of its members.
     feature_level: u32,
@@ -551,7 +558,7 @@ struct MemberView {
     trouble: String,
 }
 
-impl From<ClusterStatusResponse> for GroupView {
+impl From<ClusterStatusResponse> for BrokerGroupView {
     fn from(status: ClusterStatusResponse) -> Self {
         // A leader that no majority answers cannot do anything. Of two opinions the one of the higher term is newer.
         let has_majority = has_majority(&status);
@@ -563,8 +570,8 @@ impl From<ClusterStatusResponse> for GroupView {
         mark_divergence(&mut members);
         Self {
             cluster: status.cluster,
-            group: status.group,
-            group_id: match status.group_id {
+            name: status.group,
+            id: match status.group_id {
                 0 => String::new(),
                 id => format!("{id:016x}"),
             },
@@ -657,8 +664,8 @@ fn mark_divergence(members: &mut [MemberView]) {
     }
 }
 
-fn group_text(group: &GroupView) -> String {
-    let leader = match group.leader_id {
+fn broker_group_text(broker_group: &BrokerGroupView) -> String {
+    let leader = match broker_group.leader_id {
         0 => "no leader".to_owned(),
         node_id => format!("node {node_id} leads"),
     };
@@ -679,7 +686,7 @@ fn group_text(group: &GroupView) -> String {
         "CLIENTS AT",
         "TROUBLE",
     ]);
-    for member in &group.members {
+    for member in &broker_group.members {
         let known = |text: String| if member.answered() { text } else { "-".to_owned() };
         table.row([
             member.node_id.to_string(),
@@ -703,31 +710,31 @@ fn group_text(group: &GroupView) -> String {
             member.trouble.clone(),
         ]);
     }
-    let draining = if group.is_draining { ", is being drained" } else { "" };
-    let missing = match group.missing.is_empty() {
+    let draining = if broker_group.is_draining { ", is being drained" } else { "" };
+    let missing = match broker_group.missing.is_empty() {
         true => String::new(),
-        false => format!("lacks {}\n", group.missing.join(", ")),
+        false => format!("lacks {}\n", broker_group.missing.join(", ")),
     };
     format!(
         "cluster {}, broker group {}: {leader}, {} voters, {}{draining}\n{missing}{table}",
-        group.cluster,
-        group.group,
-        group.voter_count,
-        feature_level(group)
+        broker_group.cluster,
+        broker_group.name,
+        broker_group.voter_count,
+        feature_level(broker_group)
     )
 }
 
 /// What the group has, and which nodes keep it from the next level.
-fn feature_level(group: &GroupView) -> String {
-    let levels = group.members.iter().map(|member| member.feature_level);
-    let next = levels.filter(|level| *level > group.feature_level).min().unwrap_or(0);
-    let behind = group.members.iter().filter(|member| member.feature_level < next);
+fn feature_level(broker_group: &BrokerGroupView) -> String {
+    let levels = broker_group.members.iter().map(|member| member.feature_level);
+    let next = levels.filter(|level| *level > broker_group.feature_level).min().unwrap_or(0);
+    let behind = broker_group.members.iter().filter(|member| member.feature_level < next);
     let behind: Vec<_> = behind.map(|member| member.node_id.to_string()).collect();
     let wait = match behind.is_empty() {
         true => String::new(),
         false => format!(" ({next} as soon as node {} has it)", behind.join(", ")),
     };
-    format!("feature level {}{wait}", group.feature_level)
+    format!("feature level {}{wait}", broker_group.feature_level)
 }
 
 #[cfg(test)]
@@ -748,34 +755,35 @@ mod tests {
         MemberStatus { node_id, status: Some(status), ..MemberStatus::default() }
     }
 
-    fn view(members: Vec<MemberStatus>) -> GroupView {
-        GroupView::from(ClusterStatusResponse { members, ..ClusterStatusResponse::default() })
+    fn view(members: Vec<MemberStatus>) -> BrokerGroupView {
+        BrokerGroupView::from(ClusterStatusResponse { members, ..ClusterStatusResponse::default() })
     }
 
     #[test]
     fn different_state_at_the_same_index_is_trouble() {
-        let group = view(vec![member(1, 10, 7), member(2, 10, 8), member(3, 9, 6)]);
-        let trouble: Vec<_> = group.members.iter().map(|member| &*member.trouble).collect();
+        let broker_group = view(vec![member(1, 10, 7), member(2, 10, 8), member(3, 9, 6)]);
+        let trouble: Vec<_> = broker_group.members.iter().map(|member| &*member.trouble).collect();
         assert_eq!(trouble, ["", "STATE DIFFERS at index 10", ""]);
-        assert_eq!(group.leader_id, 1);
+        assert_eq!(broker_group.leader_id, 1);
 
         let members = vec![member(1, 10, 7)];
         let alone = ClusterStatusResponse { members, voter_count: 3, ..Default::default() };
-        assert!(group_text(&alone.into()).contains(": no leader, 3 voters"));
+        assert!(broker_group_text(&alone.into()).contains(": no leader, 3 voters"));
     }
 
     #[test]
     fn two_groups_with_one_name_are_both_shown() {
-        let answer = |group_id, count| ClusterStatusResponse {
+        let answer = |broker_group_id, count| ClusterStatusResponse {
             group: "broker-a".to_owned(),
-            group_id,
+            group_id: broker_group_id,
             members: (1..=count).map(|node_id| member(node_id, 10, 7)).collect(),
             ..Default::default()
         };
         // The first one has not joined yet.
-        let groups = by_group(vec![answer(0, 1), answer(5, 2), answer(5, 3), answer(6, 1)]);
-        let groups = groups.iter().map(|group| (group.group_id, group.members.len()));
-        assert_eq!(groups.collect::<Vec<_>>(), [(5, 3), (6, 1)]);
+        let broker_groups =
+            by_broker_group(vec![answer(0, 1), answer(5, 2), answer(5, 3), answer(6, 1)]);
+        let broker_groups = broker_groups.iter().map(|it| (it.group_id, it.members.len()));
+        assert_eq!(broker_groups.collect::<Vec<_>>(), [(5, 3), (6, 1)]);
     }
 
     #[test]
@@ -785,18 +793,18 @@ mod tests {
             unreachable: "timed out".to_owned(),
             ..MemberStatus::default()
         };
-        let group =
+        let broker_group =
             |members| ClusterStatusResponse { members, voter_count: 3, ..Default::default() };
-        let told = without_leader(&group(vec![gone(1), member(2, 10, 7), member(3, 10, 7)]));
+        let told = without_leader(&broker_group(vec![gone(1), member(2, 10, 7), member(3, 10, 7)]));
         assert!(told.contains("node 1 does not answer, and the others have not elected one yet"));
-        let told = without_leader(&group(vec![gone(1), gone(2), member(3, 10, 7)]));
+        let told = without_leader(&broker_group(vec![gone(1), gone(2), member(3, 10, 7)]));
         assert!(told.ends_with("nodes 1, 2 do not answer, and a majority of 3 voters is needed"));
     }
 
     #[test]
     fn an_upgrade_that_is_not_finished_shows_who_is_behind() {
         let mut members = vec![member(1, 10, 7), member(2, 10, 7), member(3, 10, 7)];
-        let levels = |members: &[MemberStatus]| group_text(&view(members.to_vec()));
+        let levels = |members: &[MemberStatus]| broker_group_text(&view(members.to_vec()));
         assert!(levels(&members).contains("voters, feature level 0\n"));
         for member in &mut members[..2] {
             member.status.as_mut().unwrap().feature_level = 1;
@@ -807,17 +815,17 @@ mod tests {
 
     #[test]
     fn a_node_is_spared_when_all_others_are_ready() {
-        let group = |members| ClusterStatusResponse { members, ..Default::default() };
+        let broker_group = |members| ClusterStatusResponse { members, ..Default::default() };
         let mut members = vec![member(1, 10, 7), member(2, 10, 7), member(3, 10, 7)];
-        assert!(missing_without(&group(members.clone()), 1).is_empty());
-        assert!(missing_without(&group(members[..1].to_vec()), 1).is_empty(), "it is alone");
+        assert!(missing_without(&broker_group(members.clone()), 1).is_empty());
+        assert!(missing_without(&broker_group(members[..1].to_vec()), 1).is_empty(), "it is alone");
 
         members[1].status = None;
         members[2].status.as_mut().unwrap().not_ready = "it lags".to_owned();
         let missing = ["node 2 does not answer", "node 3 is not ready (it lags)"];
-        assert_eq!(missing_without(&group(members.clone()), 1), missing);
+        assert_eq!(missing_without(&broker_group(members.clone()), 1), missing);
         members[0].status.as_mut().unwrap().membership = "none".to_owned();
-        assert!(missing_without(&group(members), 1).is_empty(), "it was removed");
+        assert!(missing_without(&broker_group(members), 1).is_empty(), "it was removed");
     }
 
     #[test]
@@ -847,7 +855,7 @@ mod tests {
             unreachable: "connection refused".to_owned(),
             ..MemberStatus::default()
         };
-        let text = group_text(&view(vec![member(1, 10, 7), gone]));
+        let text = broker_group_text(&view(vec![member(1, 10, 7), gone]));
         let line = text.lines().last().unwrap();
         assert!(line.contains("unreachable") && line.ends_with("connection refused"), "{text}");
     }

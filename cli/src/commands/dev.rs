@@ -48,7 +48,7 @@ pub struct DevArgs {
     #[arg(long, default_value = "./data", value_name = "DIR")]
     data_dir: PathBuf,
 
-    /// Brokers in the group; 1, 3 or 5 make sense
+    /// Brokers in the broker group; 1, 3 or 5 make sense
     #[arg(long, default_value_t = 3, value_name = "COUNT",
           value_parser = clap::value_parser!(u64).range(1..=9))]
     nodes: u64,

@@ -74,7 +74,7 @@ pub async fn run(args: DoctorArgs) -> Result<(), Failure> {
         findings: judge::judge(&figures),
         endpoint_count: figures.endpoints.len(),
         address_count: figures.advertised.len(),
-        node_count: figures.groups.iter().map(|group| group.members.len()).sum(),
+        node_count: figures.broker_groups.iter().map(|it| it.members.len()).sum(),
         unasked,
     };
     args.output.print(&report, text)?;
@@ -110,12 +110,12 @@ async fn gather(endpoints: Vec<String>, admin: &Admin) -> (Figures, Option<Strin
     let nodes = async {
         // Nobody may answer: clients need not reach these ports, nor may every user look at nodes.
         match cluster::of_all(admin).await {
-            Ok((groups, _)) => (groups, None, now_ms()),
+            Ok((broker_groups, _)) => (broker_groups, None, now_ms()),
             Err(failure) => (Vec::new(), Some(failure.to_string()), now_ms()),
         }
     };
     let begin = endpoints.into_iter().map(async |address| {
-        let answer = probe::groups(&address).await.map_err(cause);
+        let answer = probe::broker_groups(&address).await.map_err(cause);
         let (answer, silent) = match answer {
             Ok(Some((routes, silent))) => (Ok(Some(routes)), silent),
             Ok(None) => (Ok(None), Vec::new()),
@@ -123,17 +123,17 @@ async fn gather(endpoints: Vec<String>, admin: &Admin) -> (Figures, Option<Strin
         };
         (Endpoint { address, answer }, silent)
     });
-    let ((groups, unasked, answered_ms), endpoints) = join(nodes, join_all(begin)).await;
+    let ((broker_groups, unasked, answered_ms), endpoints) = join(nodes, join_all(begin)).await;
     let (endpoints, silent): (Vec<_>, Vec<_>) = endpoints.into_iter().unzip();
-    let silent_groups = silent.into_iter().flatten().collect();
-    let restart_problems = restart_problems(admin, &groups).await;
-    let advertised = advertised(&endpoints, &groups).into_iter().map(knock);
+    let silent_broker_groups = silent.into_iter().flatten().collect();
+    let restart_problems = restart_problems(admin, &broker_groups).await;
+    let advertised = advertised(&endpoints, &broker_groups).into_iter().map(knock);
     let advertised = join_all(advertised).await;
     let figures = Figures {
         endpoints,
-        silent_groups,
+        silent_broker_groups,
         advertised,
-        groups,
+        broker_groups,
         restart_problems,
         asked_ms,
         answered_ms,
@@ -142,10 +142,10 @@ async fn gather(endpoints: Vec<String>, admin: &Admin) -> (Figures, Option<Strin
 }
 
 /// Which nodes would not start again with their current configuration or certificates, and why.
-async fn restart_problems(admin: &Admin, groups: &[ClusterStatusResponse]) -> Vec<String> {
-    let members = groups.iter().flat_map(|group| {
-        let answering = group.members.iter().filter(|member| member.unreachable.is_empty());
-        answering.map(move |member| (admin.of_group(group.group.as_str()), member))
+async fn restart_problems(admin: &Admin, broker_groups: &[ClusterStatusResponse]) -> Vec<String> {
+    let members = broker_groups.iter().flat_map(|broker_group| {
+        let answering = broker_group.members.iter().filter(|member| member.unreachable.is_empty());
+        answering.map(move |member| (admin.of_broker_group(broker_group.group.as_str()), member))
     });
     let problems = members.map(async |(admin, member)| {
         let request = ListSettingsRequest { node_id: member.node_id };
@@ -159,11 +159,11 @@ async fn restart_problems(admin: &Admin, groups: &[ClusterStatusResponse]) -> Ve
 /// Every address to which clients are sent: (broker, address, whether it is for clients of RocketMQ 4).
 fn advertised(
     endpoints: &[Endpoint],
-    groups: &[ClusterStatusResponse],
+    broker_groups: &[ClusterStatusResponse],
 ) -> BTreeSet<(String, String, bool)> {
     let routes = endpoints.iter().filter_map(|endpoint| endpoint.answer.as_ref().ok());
     let routed = routes.flatten().flatten().flat_map(|route| route.members.clone());
-    let members = groups.iter().flat_map(|group| &group.members);
+    let members = broker_groups.iter().flat_map(|it| &it.members);
     let told = members.filter_map(|member| {
         let status = member.status.as_ref()?;
         Some(RouteMember {

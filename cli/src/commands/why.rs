@@ -104,8 +104,8 @@ fn text(cause: &Cause) -> String {
 /// In the broker group in which it is behind most.
 async fn of_group(admin: &Admin, name: String) -> Result<lag::Figures, Failure> {
     // Not every user may look at nodes.
-    let mut groups = groups(admin).await.unwrap_or_default().into_iter();
-    let leaderless = groups.find(|group| cluster::leader(group).is_none());
+    let mut broker_groups = broker_groups(admin).await.unwrap_or_default().into_iter();
+    let leaderless = broker_groups.find(|it| cluster::leader(it).is_none());
     if leaderless.is_some() {
         return Ok(lag::Figures { leaderless, ..lag::Figures::default() });
     }
@@ -121,7 +121,7 @@ async fn of_group(admin: &Admin, name: String) -> Result<lag::Figures, Failure> 
     let apart = if lag::is_classic(&before) { APART_CLASSIC } else { APART };
     tokio::time::sleep(apart).await;
     let after = describe().await?;
-    let broker_group = admin.group().unwrap_or_default().to_owned();
+    let broker_group = admin.broker_group().unwrap_or_default().to_owned();
     Ok(lag::Figures { leaderless: None, broker_group, before, after, apart: begin.elapsed() })
 }
 
@@ -137,8 +137,8 @@ async fn of_topic(
         let parts = parts.into_iter();
         parts.max_by_key(|(_, part)| !part.refused.is_empty()).unwrap_or_default()
     });
-    let (broker_group, before) = match chosen {
-        Ok((broker_group, part)) => (broker_group, Ok(part)),
+    let (part_name, before) = match chosen {
+        Ok((part_name, part)) => (part_name, Ok(part)),
         // Whoever asks may not look at it, which says nothing about the topic.
         Err(
             error @ AdminError::Refused {
@@ -149,13 +149,13 @@ async fn of_topic(
         Err(error) => (String::new(), Err(error)),
     };
     let (before, begin) = (Described::from(before), Instant::now());
-    let worst = group(admin).await?;
-    let admin = admin.of_part(&broker_group);
+    let worst = worst_broker_group(admin).await?;
+    let admin = admin.of_part(&part_name);
     // A group without a leader has not said whether it has the topic.
-    let may_have_it = cluster::leader(&worst).is_none() && !before.is_in_one_group();
-    let group = match may_have_it || broker_group.is_empty() || worst.group == broker_group {
+    let may_have_it = cluster::leader(&worst).is_none() && !before.is_in_one_broker_group();
+    let broker_group = match may_have_it || part_name.is_empty() || worst.group == part_name {
         true => worst,
-        false => group(&admin).await?,
+        false => worst_broker_group(&admin).await?,
     };
     let routes = join_all(endpoints.into_iter().map(async |endpoint| {
         let route = probe::route(&endpoint, &name).await;
@@ -166,41 +166,49 @@ async fn of_topic(
     // One, unless no group had it before.
     let after = after.map(|parts| parts.into_iter().next().unwrap_or_default().1);
     let after = Described::from(after);
-    Ok(not_writable::Figures { group, before, after, apart: begin.elapsed(), routes, topic: name })
+    Ok(not_writable::Figures {
+        broker_group,
+        before,
+        after,
+        apart: begin.elapsed(),
+        routes,
+        topic: name,
+    })
 }
 
 async fn of_sends(admin: &Admin) -> Result<slow::Figures, Failure> {
-    let group = group(admin).await?;
-    let leader = cluster::leader(&group).map(|leader| leader.client_address.clone());
+    let broker_group = worst_broker_group(admin).await?;
+    let leader = cluster::leader(&broker_group).map(|leader| leader.client_address.clone());
     let Some(leader) = leader else {
-        return Ok(slow::Figures { group, ..slow::Figures::default() });
+        return Ok(slow::Figures { broker_group, ..slow::Figures::default() });
     };
     let from_here = probe::round_trip(&leader).await.ok();
     // The same question, answered by one node alone, and when a majority has confirmed who leads.
-    let admin = admin.of_group(group.group.as_str());
+    let admin = admin.of_broker_group(broker_group.group.as_str());
     let alone = answer_time(&admin, true).await;
     let confirmed = answer_time(&admin, false).await;
     let majority = confirmed.saturating_sub(alone);
-    Ok(slow::Figures { from_here, majority, group })
+    Ok(slow::Figures { from_here, majority, broker_group })
 }
 
 /// The broker group that was chosen, or else the one without a leader or with the slowest disk.
-async fn group(admin: &Admin) -> Result<ClusterStatusResponse, Failure> {
-    let worst = groups(admin).await?.into_iter().max_by_key(|group| {
-        let disk_waits = cluster::statuses(group).map(|status| status.disk_wait_ms);
-        (cluster::leader(group).is_none(), disk_waits.max())
+async fn worst_broker_group(admin: &Admin) -> Result<ClusterStatusResponse, Failure> {
+    let worst = broker_groups(admin).await?.into_iter().max_by_key(|broker_group| {
+        let disk_waits = cluster::statuses(broker_group).map(|status| status.disk_wait_ms);
+        (cluster::leader(broker_group).is_none(), disk_waits.max())
     });
     worst.ok_or_else(|| {
-        let name = admin.group().unwrap_or_default();
+        let name = admin.broker_group().unwrap_or_default();
         Failure::new(Exit::Unavailable, format!("no node of broker group {name} answers"))
     })
 }
 
 /// All broker groups, or the one that was chosen.
-async fn groups(admin: &Admin) -> Result<Vec<ClusterStatusResponse>, Failure> {
-    let (mut groups, _) = cluster::of_all(admin).await?;
-    groups.retain(|group| admin.group().is_none_or(|it| it == group.group));
-    Ok(groups)
+async fn broker_groups(admin: &Admin) -> Result<Vec<ClusterStatusResponse>, Failure> {
+    let (mut broker_groups, _) = cluster::of_all(admin).await?;
+    broker_groups
+        .retain(|broker_group| admin.broker_group().is_none_or(|it| it == broker_group.group));
+    Ok(broker_groups)
 }
 
 async fn answer_time(admin: &Admin, this_node: bool) -> Duration {

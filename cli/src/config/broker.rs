@@ -46,10 +46,11 @@ pub struct BrokerKeys {
     pub cluster: Option<String>,
 
     /// Name of this broker group [default: broker-a]
-    #[arg(long, env = "RAFTMQ_GROUP", value_name = "NAME")]
-    pub group: Option<String>,
+    #[arg(id = "group", long = "group", env = "RAFTMQ_GROUP", value_name = "NAME")]
+    #[serde(rename = "group")]
+    pub broker_group: Option<String>,
 
-    /// Number of this node in its group, 1 or more; never reuse one for another node [default: 1]
+    /// Number of this node in its broker group, 1 or more; never reuse one for another node [default: 1]
     #[arg(long, env = "RAFTMQ_NODE_ID", value_name = "NUMBER")]
     pub node_id: Option<u64>,
 
@@ -57,7 +58,7 @@ pub struct BrokerKeys {
     #[arg(long, env = "RAFTMQ_DATA_DIR", value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
 
-    /// Nodes of this group and their peer ports, this node included [default: this node alone]
+    /// Nodes of this broker group and their peer ports, this node included [default: this node alone]
     #[arg(long, env = "RAFTMQ_MEMBERS", value_name = "ID=HOST:PORT", value_delimiter = ',')]
     pub members: Option<Vec<String>>,
 
@@ -77,7 +78,7 @@ pub struct BrokerKeys {
     #[arg(long, env = "RAFTMQ_REMOTING_ADVERTISE_PORT", value_name = "PORT")]
     pub remoting_advertise_port: Option<u16>,
 
-    /// Where the other nodes of the group connect [default: 127.0.0.1:8082]
+    /// Where the other nodes of the broker group connect [default: 127.0.0.1:8082]
     #[arg(long, env = "RAFTMQ_PEER_LISTEN", value_name = "HOST:PORT")]
     pub peer_listen: Option<String>,
 
@@ -221,7 +222,7 @@ impl BrokerKeys {
     pub fn with_file(self, from: &ConfigArgs) -> Result<Self, Failure> {
         let file: Self = read_file(from.config.as_deref())?;
         Ok(first_set!(self, file;
-            cluster, group, node_id, data_dir, members,
+            cluster, broker_group, node_id, data_dir, members,
             client_listen, client_advertise, remoting_listen, remoting_advertise_port,
             peer_listen, admin_listen, http_listen, name_servers,
             tls, tls_certificate, tls_key, tls_ca, plaintext,
@@ -247,7 +248,7 @@ impl BrokerKeys {
         };
         let config = Config {
             cluster: self.cluster.unwrap_or(defaults.cluster),
-            group: self.group.unwrap_or(defaults.group),
+            broker_group: self.broker_group.unwrap_or(defaults.broker_group),
             node_id,
             data_dir: defaults.data_dir,
             members,
@@ -306,7 +307,7 @@ impl BrokerKeys {
         let ms = |duration: Duration| Some(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX));
         Self {
             cluster: Some(config.cluster.clone()),
-            group: Some(config.group.clone()),
+            broker_group: Some(config.broker_group.clone()),
             node_id: Some(config.node_id),
             data_dir: Some(config.data_dir.clone()),
             members: Some(config.members.iter().map(member).collect()),
@@ -438,7 +439,7 @@ fn check(config: &Config) -> Result<(), Failure> {
         return Err(Failure::usage("node_id is 0, nodes are counted from 1"));
     }
     // No name server takes such a group, and a group keeps its name.
-    for (key, name) in [("cluster", &config.cluster), ("group", &config.group)] {
+    for (key, name) in [("cluster", &config.cluster), ("group", &config.broker_group)] {
         if name.trim().is_empty() {
             return Err(Failure::usage(format!("{key} is empty, it must be a name")));
         }
@@ -570,7 +571,7 @@ mod tests {
         assert_eq!(config.node_id, 2);
         assert_eq!(config.segment_bytes, 2048);
         assert_eq!(config.name_servers, ["a:1"]);
-        assert_eq!(config.group, "broker-a");
+        assert_eq!(config.broker_group, "broker-a");
     }
 
     #[test]

@@ -63,7 +63,7 @@ fn a_group_is_backed_up_under_load_and_comes_back_with_every_message_and_offset(
     assert_eq!((lag(&restored), lag(&cluster)), (2.into(), 2.into()));
 
     // Nobody takes it for the old one.
-    assert_ne!(restored.group_of(0)["group_id"], cluster.group_of(0)["group_id"]);
+    assert_ne!(restored.broker_group_of(0)["group_id"], cluster.broker_group_of(0)["group_id"]);
     let has_backup = |cluster: &Cluster| {
         let metrics = cluster.nodes[0].http_get("/metrics");
         metrics.contains("\nraftmq_backup_age_seconds{")
@@ -171,7 +171,7 @@ fn the_node_that_is_left_begins_a_new_group_and_others_join_it() {
         let (own, leader) = (cluster.status_of(2)?, cluster.status_of(cluster.leader())?);
         (own["applied_index"] == leader["applied_index"]).then_some(())
     });
-    let old_id = cluster.group_of(2)["group_id"].as_str().unwrap().to_owned();
+    let old_id = cluster.broker_group_of(2)["group_id"].as_str().unwrap().to_owned();
     lose(&mut cluster, 0);
     let data = cluster.nodes[2].dir.to_str().unwrap().to_owned();
     let recover = format!("cluster recover --data-dir {data}");
@@ -192,7 +192,7 @@ fn the_node_that_is_left_begins_a_new_group_and_others_join_it() {
     cluster.run(2);
     cluster.wait_for_voters(&[3]);
     assert_eq!(messages(&cluster, "t"), sent);
-    let new_id = cluster.group_of(2)["group_id"].as_str().unwrap().to_owned();
+    let new_id = cluster.broker_group_of(2)["group_id"].as_str().unwrap().to_owned();
     assert_ne!(new_id, old_id);
     let origin = std::fs::read_to_string(Path::new(&data).join(format!("group-{new_id}")));
     assert!(origin.unwrap().contains(&old_id));

@@ -760,12 +760,12 @@ fn thousands_of_silent_connections_disturb_no_classic_client() {
 #[test]
 fn the_connection_of_a_classic_client_is_reset_when_its_broker_ends() {
     for signal in ["KILL", "TERM"] {
-        let group = Cluster::start(1);
-        let mut client = TcpStream::connect(group.nodes[0].client()).unwrap();
+        let cluster = Cluster::start(1);
+        let mut client = TcpStream::connect(cluster.nodes[0].client()).unwrap();
         client.write_all(&Frame::request(GET_BROKER_CLUSTER_INFO).encode()).unwrap();
         // The request has been read: the kernel resets every connection that has unread bytes.
         client.read_exact(&mut [0; 4]).unwrap();
-        group.nodes[0].signal(signal);
+        cluster.nodes[0].signal(signal);
         let ended = client.read_to_end(&mut Vec::new()).unwrap_err();
         assert_eq!(ended.kind(), ErrorKind::ConnectionReset, "{signal}");
     }
@@ -774,52 +774,52 @@ fn the_connection_of_a_classic_client_is_reset_when_its_broker_ends() {
 /// As with a log collector that is stuck.
 #[test]
 fn a_broker_whose_log_nobody_reads_serves_and_stops() {
-    let mut group = Cluster::new(1);
-    let output = &group.nodes[0].output;
+    let mut cluster = Cluster::new(1);
+    let output = &cluster.nodes[0].output;
     assert!(Command::new("mkfifo").arg(output).status().unwrap().success());
     // Open at both ends, so that neither this nor the broker waits for somebody to open the other one.
     let mut pipe = File::options().read(true).write(true).open(output).unwrap();
     // More than fits: this thread waits as long as the test runs.
     std::thread::spawn(move || pipe.write_all(&[b'\n'; 2 << 20]));
-    group.run(0);
-    group.wait_for_voters(&[1]);
-    group.ok("topic create t");
-    group.ok("config set log_level debug");
+    cluster.run(0);
+    cluster.wait_for_voters(&[1]);
+    cluster.ok("topic create t");
+    cluster.ok("config set log_level debug");
 
-    let client = group.nodes[0].client();
+    let client = cluster.nodes[0].client();
     let bench = format!(
         "bench send --topic t --endpoint {client} --seconds 1 --warmup-seconds 0 --concurrency 8 --output json"
     );
     cluster::wait_for("more log lines came than may wait", || {
         assert_eq!(retry(|| raftmq(&words(&bench))).json()["errors"], 0);
-        let metrics = group.nodes[0].http_get("/metrics");
+        let metrics = cluster.nodes[0].http_get("/metrics");
         let dropped = "raftmq_dropped_log_lines_total ";
         let dropped = metrics.lines().find_map(|line| line.strip_prefix(dropped));
         (dropped? != "0").then_some(())
     });
-    group.nodes[0].signal("TERM");
-    assert_eq!(group.nodes[0].wait_for_exit(), Some(0));
+    cluster.nodes[0].signal("TERM");
+    assert_eq!(cluster.nodes[0].wait_for_exit(), Some(0));
 }
 
 #[test]
 fn the_log_says_why_a_broker_ended_itself() {
-    let mut group = Cluster::new(1);
-    let node = &mut group.nodes[0];
+    let mut cluster = Cluster::new(1);
+    let node = &mut cluster.nodes[0];
     // A write beyond the limit below fails; without this, a signal would end the process first.
     let mut broker = Command::new("sh");
     broker.args(["-c", "trap '' XFSZ; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_raftmq"), "broker"]);
     broker.args(listen(&node.host)).arg("--tls=off").arg("--data-dir").arg(&node.dir);
     node.spawn(broker);
-    group.wait_for_voters(&[1]);
-    group.ok("topic create t");
-    group.fill(0);
+    cluster.wait_for_voters(&[1]);
+    cluster.ok("topic create t");
+    cluster.fill(0);
 
-    let pid = group.nodes[0].process.as_ref().unwrap().id().to_string();
+    let pid = cluster.nodes[0].process.as_ref().unwrap().id().to_string();
     let limit = ["--fsize=100000", "--pid", &pid];
     assert!(Command::new("prlimit").args(limit).status().unwrap().success());
-    assert_ne!(group.cli("topic create another").code(), 0);
-    assert_eq!(group.nodes[0].wait_for_exit(), Some(70));
-    let log = group.nodes[0].log();
+    assert_ne!(cluster.cli("topic create another").code(), 0);
+    assert_eq!(cluster.nodes[0].wait_for_exit(), Some(70));
+    let log = cluster.nodes[0].log();
     assert!(log.contains("broker-a-1 starts"), "{log}");
     assert!(log.contains("ending the process"), "{log}");
 }

@@ -240,17 +240,17 @@ impl Cluster {
     }
 
     /// The group as one node sees it.
-    pub fn group_of(&self, node: usize) -> Value {
+    pub fn broker_group_of(&self, node: usize) -> Value {
         let admin = self.nodes[node].admin();
         let mut status = command(&["cluster", "status", "--output", "json", "--admin", &admin]);
         let output = status.envs(self.variables.clone()).output().unwrap();
-        let groups: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-        groups[0].clone()
+        let broker_groups: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        broker_groups[0].clone()
     }
 
     pub fn status_of_member(&self, asked: usize, id: u64) -> Option<Value> {
-        let group = self.group_of(asked);
-        group["members"].as_array()?.iter().find(|member| member["node_id"] == id).cloned()
+        let broker_group = self.broker_group_of(asked);
+        broker_group["members"].as_array()?.iter().find(|member| member["node_id"] == id).cloned()
     }
 
     pub fn status_of(&self, node: usize) -> Option<Value> {
@@ -274,7 +274,7 @@ impl Cluster {
 
     /// Voters as the leader knows them.
     pub fn voters(&self) -> Vec<u64> {
-        let members = self.group_of(self.leader())["members"].as_array().cloned();
+        let members = self.broker_group_of(self.leader())["members"].as_array().cloned();
         let voters = members.unwrap_or_default().into_iter().filter(|member| {
             // Of one that does not answer, nobody says that it has left.
             member["membership"] == "voter" || member["role"] == "unreachable"
@@ -284,9 +284,11 @@ impl Cluster {
 
     pub fn wait_for_voters(&self, expected: &[u64]) {
         wait_for("the voters are as expected", || {
-            let group = self.group_of(self.leader());
-            let up =
-                group["members"].as_array()?.iter().all(|member| member["membership"] == "voter");
+            let broker_group = self.broker_group_of(self.leader());
+            let up = broker_group["members"]
+                .as_array()?
+                .iter()
+                .all(|member| member["membership"] == "voter");
             (up && self.voters() == expected).then_some(())
         });
     }

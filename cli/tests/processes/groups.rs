@@ -10,23 +10,23 @@ use crate::cluster::client;
 use crate::cluster::wait_for;
 
 /// A name server, and broker groups of one node that register there. The first one runs.
-struct Groups {
+struct BrokerGroups {
     servers: Cluster,
     a: Cluster,
     b: Cluster,
 }
 
-impl Groups {
+impl BrokerGroups {
     fn start() -> Self {
         let mut servers = Cluster::new(1);
         servers.run_name_server(0);
-        let group = |name: &str| {
-            let mut group = Cluster::new(1);
-            group.name_server = servers.nodes[0].client();
-            group.options = vec!["--group".to_owned(), name.to_owned()];
-            group
+        let broker_group = |name: &str| {
+            let mut broker_group = Cluster::new(1);
+            broker_group.name_server = servers.nodes[0].client();
+            broker_group.options = vec!["--group".to_owned(), name.to_owned()];
+            broker_group
         };
-        let (mut a, b) = (group("a"), group("b"));
+        let (mut a, b) = (broker_group("a"), broker_group("b"));
         a.run(0);
         a.wait_for_voters(&[1]);
         Self { servers, a, b }
@@ -54,81 +54,83 @@ fn topics(cluster: &Cluster) -> BTreeSet<String> {
 
 #[test]
 fn every_broker_group_has_what_is_created_in_one() {
-    let mut groups = Groups::start();
-    groups.a.ok("topic create t");
-    groups.a.ok("group create readers --max-attempts 5");
-    groups.run_b();
+    let mut broker_groups = BrokerGroups::start();
+    broker_groups.a.ok("topic create t");
+    broker_groups.a.ok("group create readers --max-attempts 5");
+    broker_groups.run_b();
     // It has taken them over before it got routes.
-    assert!(topics(&groups.b).contains("t"));
-    assert_eq!(groups.b.ok("group list --this-node")[0]["max_attempts"], 5);
+    assert!(topics(&broker_groups.b).contains("t"));
+    assert_eq!(broker_groups.b.ok("group list --this-node")[0]["max_attempts"], 5);
 
     // The others know of a change when the command ends.
-    groups.b.ok("topic create u");
-    assert!(topics(&groups.a).contains("u"));
-    groups.a.ok("group update readers --max-attempts 6");
-    assert_eq!(groups.b.ok("group list --this-node")[0]["max_attempts"], 6);
+    broker_groups.b.ok("topic create u");
+    assert!(topics(&broker_groups.a).contains("u"));
+    broker_groups.a.ok("group update readers --max-attempts 6");
+    assert_eq!(broker_groups.b.ok("group list --this-node")[0]["max_attempts"], 6);
 
     // No backup of another group than the one that was named.
-    let place = groups.a.dir.path().join("backups");
-    let refused = groups.a.cli(&format!("backup create {} --broker-group b", place.display()));
+    let place = broker_groups.a.dir.path().join("backups");
+    let refused =
+        broker_groups.a.cli(&format!("backup create {} --broker-group b", place.display()));
     assert_eq!(refused.code(), 4);
     assert!(refused.err().contains("ask a node of b"), "{}", refused.err());
 
     // Nor is a node removed from a group that was not named.
-    let refused = groups.a.cli("cluster remove-node 1");
+    let refused = broker_groups.a.cli("cluster remove-node 1");
     assert_eq!(refused.code(), 2);
     assert!(refused.err().contains("--broker-group"), "{}", refused.err());
 
     // All messages come, whichever group has them.
-    let name_server = groups.servers.nodes[0].client();
+    let name_server = broker_groups.servers.nodes[0].client();
     client("message send t x --count 32", &name_server);
-    let described = groups.a.ok("topic describe t");
+    let described = broker_groups.a.ok("topic describe t");
     let queues = described["queues"].as_array().unwrap();
     let has_messages = |queue: &&Value| queue["max_offset"] != 0;
     let with_messages: Value = queues.iter().filter(has_messages).cloned().collect();
     assert_eq!(names(&with_messages, "broker_group").len(), 2, "{described}");
-    let peeked = groups.a.ok("message peek t --count 32");
+    let peeked = broker_groups.a.ok("message peek t --count 32");
     assert_eq!(peeked.as_array().unwrap().len(), 32);
     assert_eq!(names(&peeked, "broker_group").len(), 2, "{peeked}");
     let received = client("message receive t --group readers --count 32", &name_server);
     assert_eq!(received.len(), 32);
-    assert_eq!(groups.b.ok("group describe readers")["total"]["lag_count"], 0);
+    assert_eq!(broker_groups.b.ok("group describe readers")["total"]["lag_count"], 0);
 
     // A group that was down during a deletion catches up.
-    groups.b.nodes[0].stop();
-    groups.a.ok("topic delete u");
-    groups.b.run(0);
+    broker_groups.b.nodes[0].stop();
+    broker_groups.a.ok("topic delete u");
+    broker_groups.b.run(0);
     wait_for("the deletion arrives", || {
-        let output = groups.b.cli("topic list --this-node");
+        let output = broker_groups.b.cli("topic list --this-node");
         let listed: Value = serde_json::from_slice(&output.stdout).ok()?;
         (names(&listed, "name") == BTreeSet::from(["t".to_owned()])).then_some(())
     });
-    assert!(!topics(&groups.a).contains("u"));
+    assert!(!topics(&broker_groups.a).contains("u"));
 }
 
 #[test]
 fn what_is_wrong_with_a_group_is_found_from_another_one() {
-    let mut groups = Groups::start();
-    let other = groups.b.add(2);
-    groups.b.run(other);
-    groups.run_b();
-    groups.b.wait_for_voters(&[1, 2]);
-    let follower = groups.b.follower();
-    groups.b.nodes[follower].kill();
+    let mut broker_groups = BrokerGroups::start();
+    let other = broker_groups.b.add(2);
+    broker_groups.b.run(other);
+    broker_groups.run_b();
+    broker_groups.b.wait_for_voters(&[1, 2]);
+    let follower = broker_groups.b.follower();
+    broker_groups.b.nodes[follower].kill();
     // Name servers know a group without a leader for some seconds.
-    let why = groups.a.ok("why slow");
+    let why = broker_groups.a.ok("why slow");
     let cause = why["cause"].as_str().unwrap();
     assert!(cause.contains("broker group b has no leader"), "{why}");
 }
 
 #[test]
 fn a_broker_whose_name_is_taken_deletes_nothing_elsewhere() {
-    let mut groups = Groups::start();
-    groups.a.ok("topic create t");
-    groups.run_b();
+    let mut broker_groups = BrokerGroups::start();
+    broker_groups.a.ok("topic create t");
+    broker_groups.run_b();
     // Somebody tries something out.
     let mut stray = Cluster::new(1);
-    (stray.name_server, stray.options) = (groups.a.name_server.clone(), groups.a.options.clone());
+    (stray.name_server, stray.options) =
+        (broker_groups.a.name_server.clone(), broker_groups.a.options.clone());
     stray.run(0);
     wait_for("its name is taken", || {
         let status = stray.status_of(0)?;
@@ -137,36 +139,36 @@ fn a_broker_whose_name_is_taken_deletes_nothing_elsewhere() {
     // It may have taken over the topic.
     stray.cli("topic create t");
     stray.ok("topic delete t");
-    assert!(topics(&groups.a).contains("t") && topics(&groups.b).contains("t"));
+    assert!(topics(&broker_groups.a).contains("t") && topics(&broker_groups.b).contains("t"));
 }
 
 #[test]
 fn a_drained_group_gives_its_topics_away_without_a_failed_send() {
-    let mut groups = Groups::start();
-    groups.a.ok("topic create orders --type fifo");
-    groups.a.ok("topic create t");
-    groups.a.ok("group create readers --fifo");
-    groups.run_b();
-    assert!(!topics(&groups.b).contains("orders"), "its messages have an order");
-    let name_server = groups.servers.nodes[0].client();
-    let why = groups.b.ok(&format!("why not-writable orders --endpoint {name_server}"));
+    let mut broker_groups = BrokerGroups::start();
+    broker_groups.a.ok("topic create orders --type fifo");
+    broker_groups.a.ok("topic create t");
+    broker_groups.a.ok("group create readers --fifo");
+    broker_groups.run_b();
+    assert!(!topics(&broker_groups.b).contains("orders"), "its messages have an order");
+    let name_server = broker_groups.servers.nodes[0].client();
+    let why = broker_groups.b.ok(&format!("why not-writable orders --endpoint {name_server}"));
     assert_eq!(why["next"], "raftmq topic describe orders", "{why}");
-    let broker = groups.a.nodes[0].client();
+    let broker = broker_groups.a.nodes[0].client();
     let send = "message send orders 1 --message-group k";
     client(send, &broker);
-    let left = groups.a.ok("cluster drain-group a --no-wait");
+    let left = broker_groups.a.ok("cluster drain-group a --no-wait");
     assert_eq!(left["can_be_removed"], false);
     client("message receive orders --group readers", &broker);
     // The other group knows no progress.
-    assert_eq!(groups.a.ok("why lag readers")["cause"], "readers is not behind");
+    assert_eq!(broker_groups.a.ok("why lag readers")["cause"], "readers is not behind");
     wait_for("the topic moves", || {
-        let left = groups.a.ok("cluster drain-group a --no-wait");
+        let left = broker_groups.a.ok("cluster drain-group a --no-wait");
         (left["fifo_topic_count"] == 0).then_some(())
     });
 
     // A producer with the old route is not refused.
     client(send, &broker);
-    assert!(topics(&groups.b).contains("orders"));
+    assert!(topics(&broker_groups.b).contains("orders"));
     wait_for("producers go to the other group", || {
         let sent = client("message send t x", &name_server);
         (sent[0]["broker_name"] == "b-1").then_some(())

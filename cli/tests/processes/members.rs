@@ -342,8 +342,8 @@ fn a_replaced_node_leaves_no_dead_voter_though_the_leader_dies_meanwhile() {
     let gone = cluster.nodes[cluster.follower()].id;
     let remove = spawn(cluster.command(&format!("cluster remove-node {gone}")));
     wait_for("the removal is on record", || {
-        let group = cluster.group_of(leader);
-        let member = group["members"].as_array()?.iter().find(|it| it["node_id"] == gone);
+        let broker_group = cluster.broker_group_of(leader);
+        let member = broker_group["members"].as_array()?.iter().find(|it| it["node_id"] == gone);
         member.is_none_or(|it| it["leaving"] == true).then_some(())
     });
     cluster.nodes[leader].kill();
@@ -409,8 +409,8 @@ fn founders_that_die_while_a_group_is_created_end_up_in_one_group() {
     let founding = [[0, 400], [200, 600]].map(|moments| {
         std::thread::spawn(move || moments.into_iter().for_each(found_while_some_die))
     });
-    for groups in founding {
-        groups.join().unwrap();
+    for founders in founding {
+        founders.join().unwrap();
     }
 }
 
@@ -421,7 +421,7 @@ fn found_while_some_die(moment: u64) {
         cluster.run(node);
     }
     wait_for("the founders look for each other", || {
-        (0..3).all(|node| cluster.group_of(node).is_object()).then_some(())
+        (0..3).all(|node| cluster.broker_group_of(node).is_object()).then_some(())
     });
     std::thread::sleep(Duration::from_millis(moment));
     // The creator loses its disk, and another one dies.
@@ -431,8 +431,8 @@ fn found_while_some_die(moment: u64) {
     cluster.nodes[1].kill();
     cluster.run(1);
     cluster.wait_for_voters(&[1, 2, 3]);
-    let groups = [0, 1, 2].map(|node| cluster.group_of(node)["group_id"].clone());
-    assert!(groups.iter().all(|group| *group == groups[0]), "{groups:?}");
+    let broker_groups = [0, 1, 2].map(|node| cluster.broker_group_of(node)["group_id"].clone());
+    assert!(broker_groups.iter().all(|it| *it == broker_groups[0]), "{broker_groups:?}");
 }
 
 #[test]

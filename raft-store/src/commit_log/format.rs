@@ -134,7 +134,7 @@ pub enum FrameError {
     },
 }
 
-/// Encodes one entry as a frame. `GroupHandle::submit` refuses larger bodies.
+/// Encodes one entry as a frame. `RaftHandle::submit` refuses larger bodies.
 pub fn encode_frame(term: u64, index: u64, kind: FrameKind, body: &[u8]) -> Bytes {
     assert!(body.len() <= BODY_BYTES_MAX, "an entry of {} bytes", body.len());
     let mut frame = BytesMut::with_capacity(FRAME_HEADER_BYTES + body.len());

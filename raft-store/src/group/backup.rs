@@ -5,10 +5,10 @@
 use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
-use super::GroupHandle;
+use super::RaftHandle;
 use crate::network::ChunkStream;
 
-impl GroupHandle {
+impl RaftHandle {
     /// Builds a snapshot, and keeps it for somebody who begins to read it within a minute.
     ///
     /// # Errors
@@ -30,7 +30,7 @@ impl GroupHandle {
         Ok(wire::BackupSource {
             cluster: member.config.cluster.clone(),
             group: member.config.group.clone(),
-            group_id: self.group_id(),
+            group_id: self.broker_group_id(),
             node_id: member.config.node_id,
             snapshot_id: files.id(),
             files: files.all().map_err(|error| error.to_string())?,

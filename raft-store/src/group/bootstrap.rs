@@ -31,10 +31,10 @@ use prost::Message;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::join_response::Reason;
 
-use super::GroupConfig;
 use super::Leadership;
 use super::Member;
 use super::Metrics;
+use super::RaftConfig;
 use super::membership::CAUGHT_UP_ENTRIES;
 use super::membership::JoinError;
 use super::start;
@@ -174,7 +174,7 @@ async fn complete_log(member: &Member) {
 }
 
 /// For a node that has lost the file with the id of its group, and not the entries of that group.
-pub(super) async fn learn_group(config: &GroupConfig, log: &CommitLog) {
+pub(super) async fn learn_group(config: &RaftConfig, log: &CommitLog) {
     for (_, address) in &config.members {
         if let Ok(status) = ask_status(address).await
             && status.is_member

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use super::GroupHandle;
 use super::Metrics;
+use super::RaftHandle;
 use super::spare;
 use raftmq_env::task;
 
 /// Longest wait for a snapshot within one round of retention.
 const SNAPSHOT_WAIT: Duration = Duration::from_secs(10);
 
-impl GroupHandle {
+impl RaftHandle {
     /// Builds a snapshot now and returns its last index.
     ///
     /// # Errors

@@ -22,7 +22,7 @@ use tonic::Response;
 use tonic::Status;
 use tonic::Streaming;
 
-use super::GroupConfig;
+use super::RaftConfig;
 use crate::commit_log::CommitLog;
 use crate::commit_log::LogPosition;
 use crate::network::Addressee;
@@ -59,7 +59,7 @@ pub(super) struct EarlyEntries {
 
 impl EarlyEntries {
     pub(super) fn new(
-        config: &GroupConfig,
+        config: &RaftConfig,
         log: &CommitLog,
         snapshots: &SnapshotDirectory,
         committed: Option<LogPosition>,

@@ -16,8 +16,8 @@ use openraft::raft::TransferLeaderRequest;
 use tokio::sync::oneshot;
 use tokio::sync::watch;
 
-use super::GroupHandle;
 use super::Member;
+use super::RaftHandle;
 use super::membership::answers_as;
 use super::membership::matched;
 use crate::types;
@@ -136,7 +136,7 @@ async fn current(member: &Member, known: &Leadership) -> Leadership {
     }
 }
 
-/// See [`super::GroupHandle::transfer_leader`].
+/// See [`super::RaftHandle::transfer_leader`].
 pub(super) async fn transfer(member: &Member, to: Option<NodeId>) -> Result<(), String> {
     // Before a follower is chosen: one that has this, too, takes over sooner.
     prepare(member).await;
@@ -174,7 +174,7 @@ pub(super) async fn transfer(member: &Member, to: Option<NodeId>) -> Result<(), 
     })
 }
 
-impl GroupHandle {
+impl RaftHandle {
     /// Lets a node stop. Only the leader may decide that. The process must end soon: some seconds later, another node may stop.
     ///
     /// # Errors
@@ -202,7 +202,7 @@ fn successor(
     voters.difference(silent).copied().max_by_key(|node_id| matched(*node_id))
 }
 
-/// See [`super::GroupHandle::hand_overs`].
+/// See [`super::RaftHandle::hand_overs`].
 async fn prepare(member: &Member) {
     let leads = member.metrics().state == ServerState::Leader;
     let hand_overs = member.hand_overs.lock().clone();

@@ -18,9 +18,9 @@ use raftmq_proto::raftmq as wire;
 use tokio::sync::watch;
 use tonic::Status;
 
-use super::GroupConfig;
-use super::GroupHandle;
 use super::Member;
+use super::RaftConfig;
+use super::RaftHandle;
 use super::bootstrap;
 use super::bootstrap::ask_all;
 use super::install;
@@ -39,7 +39,7 @@ const SNAPSHOT_WAIT: Duration = Duration::from_secs(30);
 
 /// Makes a snapshot of another node the last one of this node. Waits until there is one.
 pub(super) async fn copy(
-    config: &GroupConfig,
+    config: &RaftConfig,
     log: &CommitLog,
     snapshots: &SnapshotDirectory,
     incoming: &Incoming,
@@ -174,7 +174,7 @@ impl Member {
             let text = format!("this node has applied {applied} entries, and {needed} are needed");
             return Err(Status::unavailable(text));
         }
-        let group = GroupHandle { member: self.clone() };
+        let group = RaftHandle { member: self.clone() };
         group.snapshot_of(needed, SNAPSHOT_WAIT).await.map_err(Status::unavailable)?;
         let held = self.snapshots.hold_current().await;
         let held = held.map_err(|error| Status::unavailable(error.to_string()))?;

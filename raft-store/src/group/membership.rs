@@ -26,9 +26,9 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::join_response::Reason;
 use tokio::sync::MutexGuard;
 
-use super::GroupHandle;
 use super::Member;
 use super::Metrics;
+use super::RaftHandle;
 use super::bootstrap::ASK_TIMEOUT;
 use super::bootstrap::ask_status;
 use super::bootstrap::described_by;
@@ -396,7 +396,7 @@ pub(super) async fn answers_as(node: &Node) -> Result<(), String> {
     }
 }
 
-impl GroupHandle {
+impl RaftHandle {
     /// Adds the new node whose peer port is at `address`: as a learner, which becomes a voter when it has
     /// caught up. With `replaces`, that node leaves in the same moment. Returns as soon as the group has it
     /// on record; the leader does the rest, and another call, with `has_begun`, tells how far it is.
@@ -500,7 +500,7 @@ pub(super) fn matched(metrics: &Metrics, node_id: NodeId) -> Option<u64> {
     metrics.replication.as_ref()?.get(&node_id)?.as_ref().map(|id| id.index)
 }
 
-impl GroupHandle {
+impl RaftHandle {
     /// Removes a node. Returns as soon as the group has that on record; the leader does the rest, and
     /// gives leadership away before if it is to go itself.
     ///

@@ -97,7 +97,7 @@ const STREAMS_MAX: u32 = 16_384;
 
 /// What a node of a group needs to know.
 #[derive(Clone)]
-pub struct GroupConfig {
+pub struct RaftConfig {
     /// Name of the cluster.
     pub cluster: String,
     /// Name of the broker group.
@@ -140,7 +140,7 @@ pub struct GroupConfig {
     pub on_fatal: FatalHandler,
 }
 
-impl GroupConfig {
+impl RaftConfig {
     /// This node as the group should have it on record.
     fn own_node(&self, volume_id: String) -> Node {
         Node {
@@ -241,7 +241,7 @@ impl StartError {
 
 /// Everything of a node that its services share.
 pub(crate) struct Member {
-    pub(crate) config: GroupConfig,
+    pub(crate) config: RaftConfig,
     pub(crate) volume_id: String,
     pub(crate) raft: Raft<TypeConfig, StateMachine>,
     pub(crate) log: CommitLog,
@@ -276,7 +276,7 @@ pub(crate) struct Member {
     trouble: Mutex<BTreeMap<String, String>>,
     /// Why this node must not run.
     refused: Arc<OnceLock<String>>,
-    /// Announces that this node is about to hand leadership over: see [`GroupHandle::hand_overs`].
+    /// Announces that this node is about to hand leadership over: see [`RaftHandle::hand_overs`].
     hand_overs: Mutex<Option<mpsc::Sender<oneshot::Sender<()>>>>,
     /// The node that is about to stop, and since when: this one has let it, as the leader, or it has handed leadership over.
     pub(crate) stopping: Mutex<Option<(NodeId, raftmq_env::time::Instant)>>,
@@ -365,14 +365,14 @@ impl RaftGroup {
     /// # Errors
     /// See [`StartError`]. Nothing was changed on disk when the log is corrupt.
     pub fn start(
-        config: GroupConfig,
+        config: RaftConfig,
         machine: Box<dyn Apply>,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
         // Boxed, so that openraft is compiled into this crate and not again into each that awaits it.
         Box::pin(Self::open(config, machine))
     }
 
-    async fn open(config: GroupConfig, machine: Box<dyn Apply>) -> Result<Self, StartError> {
+    async fn open(config: RaftConfig, machine: Box<dyn Apply>) -> Result<Self, StartError> {
         let remote = RemoteLog::new(config.tier_to.as_deref(), config.tier_cache_bytes)?;
         let start::Opened { lock, log, incoming, snapshots, shared, tables } =
             start::open(&config).await?;
@@ -402,7 +402,7 @@ impl RaftGroup {
 
         let threads = Threads::new("raft", RAFT_THREADS)?;
         let runtime = threads.handle().clone();
-        let raft_config = Arc::new(raft_config(&config)?);
+        let openraft_config = Arc::new(openraft_config(&config)?);
         let directory = Directory::default();
         let network = Network {
             log: log.clone(),
@@ -415,7 +415,7 @@ impl RaftGroup {
         let damage = network.damage.subscribe();
         let node_id = config.node_id;
         let starting = runtime.spawn(async move {
-            Raft::new(node_id, raft_config, network, log_store, state_machine).await
+            Raft::new(node_id, openraft_config, network, log_store, state_machine).await
         });
         // Raft reads entries at its start, and waits for the repair of damaged ones.
         let raft = EarlyEntries::new(&config, &log, &snapshots, shared.applied().position)
@@ -508,8 +508,8 @@ impl RaftGroup {
     }
 
     /// A clonable handle for everything but ending the node.
-    pub fn handle(&self) -> GroupHandle {
-        GroupHandle { member: self.member.clone() }
+    pub fn handle(&self) -> RaftHandle {
+        RaftHandle { member: self.member.clone() }
     }
 
     /// Ends the node: stops Raft and closes the tables. Leadership was handed over before.
@@ -536,11 +536,11 @@ impl RaftGroup {
 
 /// What the broker does with its group. Cheap to clone.
 #[derive(Clone)]
-pub struct GroupHandle {
+pub struct RaftHandle {
     member: Arc<Member>,
 }
 
-impl GroupHandle {
+impl RaftHandle {
     /// The tables.
     pub fn store(&self) -> &StateStore {
         &self.member.shared.store
@@ -585,7 +585,7 @@ impl GroupHandle {
     }
 
     /// The id of the group; 0 while this node belongs to none.
-    pub fn group_id(&self) -> u64 {
+    pub fn broker_group_id(&self) -> u64 {
         self.member.log.identity().group_id
     }
 
@@ -613,21 +613,21 @@ impl GroupHandle {
     }
 
     /// Resolves when Raft has stopped by itself, with the reason.
-    pub async fn failed(&self) -> GroupEnd {
+    pub async fn failed(&self) -> RaftEnd {
         // The full metrics change with each entry and tick; these only with votes and members.
         let mut metrics = self.member.raft.server_metrics();
         while WatchReceiver::changed(&mut metrics).await.is_ok() {}
         if let Some(why) = self.member.refused.get() {
-            return GroupEnd::Refused(why.clone());
+            return RaftEnd::Refused(why.clone());
         }
         let fatal = self.member.metrics().running_state.err().map(|fatal| fatal.to_string());
-        GroupEnd::Failed(fatal.unwrap_or_else(|| "raft has ended".to_owned()))
+        RaftEnd::Failed(fatal.unwrap_or_else(|| "raft has ended".to_owned()))
     }
 }
 
 /// Why a node takes no part in its group any more. Its process must end.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum GroupEnd {
+pub enum RaftEnd {
     /// The group cannot have it: another process has its node id, or its version is too old.
     #[error("{0}")]
     Refused(String),
@@ -636,7 +636,7 @@ pub enum GroupEnd {
     Failed(String),
 }
 
-fn raft_config(config: &GroupConfig) -> Result<openraft::Config, StartError> {
+fn openraft_config(config: &RaftConfig) -> Result<openraft::Config, StartError> {
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     openraft::Config {
         cluster_name: format!("{}/{}", config.cluster, config.group),

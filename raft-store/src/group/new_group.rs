@@ -19,7 +19,7 @@ use std::path::Path;
 use openraft::EntryPayload;
 use raftmq_env::fs;
 
-use super::GroupConfig;
+use super::RaftConfig;
 use super::StartError;
 use super::bootstrap;
 use super::start::START_OVER;
@@ -76,7 +76,7 @@ pub(super) fn begin(directory: &Path, log: &LogConfig) -> Result<Option<u64>, St
 }
 
 /// Makes this node the only member.
-pub(super) async fn finish(config: &GroupConfig, log: &CommitLog, group_id: u64) -> io::Result<()> {
+pub(super) async fn finish(config: &RaftConfig, log: &CommitLog, group_id: u64) -> io::Result<()> {
     let nothing = || io::Error::other("there is no log from which a new group could begin");
     let last = log.last().ok_or_else(nothing)?;
     let identity = Identity { is_member: true, has_others: false, ..log.identity() };

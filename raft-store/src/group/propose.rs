@@ -4,7 +4,7 @@ use bytes::Bytes;
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 
-use super::GroupHandle;
+use super::RaftHandle;
 use crate::commit_log::format::BODY_BYTES_MAX;
 use crate::types::Body;
 use crate::types::Reply;
@@ -42,7 +42,7 @@ pub enum ProposeError {
     Stopped(String),
 }
 
-impl GroupHandle {
+impl RaftHandle {
     /// Replicates `body` and applies it; returns what applying it answered.
     ///
     /// # Errors

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 
-use super::GroupHandle;
+use super::RaftHandle;
 use crate::commit_log::ReadError;
 use crate::commit_log::format::FRAME_HEADER_BYTES;
 use crate::state::StateStore;
@@ -30,7 +30,7 @@ pub struct RecordPlace {
     pub length: u32,
 }
 
-impl GroupHandle {
+impl RaftHandle {
     /// Reads records, in the order of `places`. What is not in memory is read on a thread that may wait
     /// for the disk; what is damaged is repaired from another node first; what is old may come from the object store.
     ///

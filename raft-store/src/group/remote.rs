@@ -29,8 +29,8 @@ use raftmq_env::time::Instant;
 use raftmq_proto::raftmq as wire;
 use tokio::sync::Semaphore;
 
-use super::GroupHandle;
 use super::Member;
+use super::RaftHandle;
 use super::RecordPlace;
 use super::read::on_reading_thread;
 use super::read::record;
@@ -372,7 +372,7 @@ fn record_in(frames: &Frames, place: &RecordPlace) -> Result<Bytes, ReadError> {
     record(place, &frame.body).map(|record| Bytes::copy_from_slice(&record))
 }
 
-impl GroupHandle {
+impl RaftHandle {
     /// What went wrong at the object store, if the last request of some kind failed, and not long ago; or that `tier_to`
     /// does not name it.
     pub fn tier_failure(&self) -> Option<String> {
@@ -425,7 +425,7 @@ impl GroupHandle {
         };
         let content = Vec::from_iter(frames.iter().map(|(_, raw)| &raw[..])).concat();
         let segment = wire::RemoteSegment {
-            group_id: self.group_id(),
+            group_id: self.broker_group_id(),
             first_index: entries.start,
             next_index: last.index + 1,
             bytes: content.len() as u64,
@@ -452,7 +452,7 @@ impl GroupHandle {
     /// # Errors
     /// The store's.
     pub async fn delete_from_store(&self, segments: &[wire::RemoteSegment]) -> Result<(), String> {
-        let own = segments.iter().filter(|segment| segment.group_id == self.group_id());
+        let own = segments.iter().filter(|segment| segment.group_id == self.broker_group_id());
         self.member.remote.delete(self.store(), &Vec::from_iter(own.copied())).await
     }
 
@@ -462,7 +462,7 @@ impl GroupHandle {
     /// # Errors
     /// The store's.
     pub async fn delete_orphans(&self) -> Result<(), String> {
-        let (group, group_id) = (self.clone(), self.group_id());
+        let (group, group_id) = (self.clone(), self.broker_group_id());
         let noted = on_reading_thread(move || {
             let mut noted = Vec::new();
             group.store().remote_segments(0, |segment| {

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use openraft::raft::AppendEntriesRequest;
 
-use super::GroupHandle;
 use super::Member;
+use super::RaftHandle;
 use super::bootstrap::ask_status;
 use crate::types;
 use crate::types::TypeConfig;
@@ -53,7 +53,7 @@ impl Member {
                 return Ok(());
             }
             let applied = self.shared.applied().position.map_or(0, |applied| applied.index + 1);
-            let group = GroupHandle { member: self.clone() };
+            let group = RaftHandle { member: self.clone() };
             group.delete_log_before(leader.deleted_before.min(before).min(applied), true).await
         };
         if let Err(error) = deleted.await {

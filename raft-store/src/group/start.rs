@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::GroupConfig;
+use super::RaftConfig;
 use super::StartError;
 use super::bootstrap;
 use super::early_entries::EarlyEntries;
@@ -54,7 +54,7 @@ pub(super) struct Opened {
 }
 
 /// Opens it as soon as the disk has room.
-pub(super) async fn open(config: &GroupConfig) -> Result<Opened, StartError> {
+pub(super) async fn open(config: &RaftConfig) -> Result<Opened, StartError> {
     let mut is_told = false;
     loop {
         match Box::pin(open_now(config)).await {
@@ -70,7 +70,7 @@ pub(super) async fn open(config: &GroupConfig) -> Result<Opened, StartError> {
     }
 }
 
-async fn open_now(config: &GroupConfig) -> Result<Opened, StartError> {
+async fn open_now(config: &RaftConfig) -> Result<Opened, StartError> {
     let named = |error| files::with_path(&config.directory, error);
     fs::create_dir_all(&config.directory).map_err(named)?;
     let Some(lock) = lock(&config.directory)? else {
@@ -205,7 +205,7 @@ async fn finish_install(
 
 /// Opens the tables, or makes them again if they do not fit the log.
 async fn open_tables(
-    config: &GroupConfig,
+    config: &RaftConfig,
     directory: &Path,
     log: &CommitLog,
     snapshots: &SnapshotDirectory,
@@ -225,7 +225,7 @@ async fn open_tables(
 
 /// The tables, as they are or made again. `None`: they have to come from another node.
 async fn make_tables(
-    config: &GroupConfig,
+    config: &RaftConfig,
     directory: &Path,
     log: &CommitLog,
     snapshots: &SnapshotDirectory,

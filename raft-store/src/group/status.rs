@@ -5,8 +5,8 @@ use std::time::UNIX_EPOCH;
 
 use raftmq_proto::raftmq as wire;
 
-use super::GroupHandle;
 use super::Member;
+use super::RaftHandle;
 use crate::feature_level;
 use crate::types::NodeId;
 
@@ -31,7 +31,7 @@ pub struct MemberInfo {
     pub replaces: NodeId,
 }
 
-impl GroupHandle {
+impl RaftHandle {
     /// Members of the group as this node knows them, by node id.
     pub fn members(&self) -> Vec<MemberInfo> {
         let metrics = self.member.metrics();

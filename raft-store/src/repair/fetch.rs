@@ -22,7 +22,7 @@ use crate::commit_log::LogPosition;
 use crate::commit_log::StagedLog;
 use crate::commit_log::format;
 use crate::files::is_full;
-use crate::group::GroupConfig;
+use crate::group::RaftConfig;
 use crate::group::has_room_for;
 use crate::network;
 use crate::network::Addressee;
@@ -69,14 +69,14 @@ impl Progress {
 #[derive(Clone)]
 pub(crate) struct Peers {
     log: CommitLog,
-    config: Arc<GroupConfig>,
+    config: Arc<RaftConfig>,
     shared: Option<Arc<Shared>>,
     pub(crate) progress: Arc<Progress>,
 }
 
 impl Peers {
     /// The nodes that are configured, and the members in the tables of `shared`.
-    pub(crate) fn new(log: CommitLog, config: &GroupConfig, shared: Option<Arc<Shared>>) -> Self {
+    pub(crate) fn new(log: CommitLog, config: &RaftConfig, shared: Option<Arc<Shared>>) -> Self {
         let config = Arc::new(config.clone());
         Self { log, config, shared, progress: Arc::default() }
     }

@@ -47,7 +47,7 @@ impl Clients {
             let known = self.known.lock();
             match group {
                 "" => known.of_producer_group.0.values().flatten().cloned().collect(),
-                group => known.of_producer_group.get(group).cloned().collect(),
+                producer_group => known.of_producer_group.get(producer_group).cloned().collect(),
             }
         };
         ids.into_iter().filter_map(|id| self.profile(&id).map(|profile| (id, profile))).collect()

@@ -69,7 +69,7 @@ impl Clients {
         let ids = match recipient {
             Recipient::Client(id) => return stream(id).into_iter().collect(),
             Recipient::ProducerOf(topic) => known.of_topic.0.get(topic),
-            Recipient::ProducerIn(group) => known.of_producer_group.0.get(group),
+            Recipient::ProducerIn(producer_group) => known.of_producer_group.0.get(producer_group),
         };
         let Some(ids) = ids else { return Vec::new() };
         let from_there = ids.iter().cycle().skip(first % ids.len().max(1)).take(ids.len());
@@ -186,8 +186,8 @@ mod tests {
         let (stream, mut told) = mpsc::channel(1);
         clients.stream_opened("p", stream);
         let notice = Notice::LiteTopicTaken("l".to_owned());
-        let notify = |group: &str| {
-            clients.notify(&Recipient::ProducerIn(group.to_owned()), &notice, |_| true)
+        let notify = |producer_group: &str| {
+            clients.notify(&Recipient::ProducerIn(producer_group.to_owned()), &notice, |_| true)
         };
         assert!(!notify("h") && notify("g") && told.try_recv().is_ok());
         producer.producer_groups.clear();

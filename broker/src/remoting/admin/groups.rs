@@ -549,8 +549,8 @@ pub(super) async fn all_producers(session: &Session, caller: &Caller) -> Result<
         let mut producer = connection(&client);
         producer["remoteIP"] = producer["clientAddr"].take();
         producer["lastUpdateTimestamp"] = json!(clock::now_ms());
-        for group in &client.1.producer_groups {
-            groups.entry(group.clone()).or_default().push(producer.clone());
+        for producer_group in &client.1.producer_groups {
+            groups.entry(producer_group.clone()).or_default().push(producer.clone());
         }
     }
     Ok(json!({ "data": groups }).to_string())

@@ -114,7 +114,7 @@ struct Asked {
 impl Asked {
     fn of(session: &Session, request: &Frame) -> Result<Self, Refused> {
         let number = session.name_of(request.text("bname"))?;
-        Ok(Self { number, name: broker_name(&session.service.node.config.group, number) })
+        Ok(Self { number, name: broker_name(&session.service.node.config.broker_group, number) })
     }
 
     /// Its share of a figure of the group: the tools add up the answers of all names.
@@ -133,7 +133,7 @@ impl Asked {
 /// A queue as classic clients name it.
 fn queue(session: &Session, topic: &str, queue_id: u32) -> Value {
     let queue = ClientQueue::of(queue_id);
-    let name = broker_name(&session.service.node.config.group, queue.name);
+    let name = broker_name(&session.service.node.config.broker_group, queue.name);
     json!({ "brokerName": name, "queueId": queue.id, "topic": topic })
 }
 

@@ -144,12 +144,13 @@ pub(super) fn of_system(session: &Session) -> String {
 }
 
 pub(super) fn config(session: &Session, asked: &Asked, request: &Frame) -> Result<String, Refused> {
-    let group_id = session.service.node.raft.group_id();
+    let broker_group_id = session.service.node.raft.broker_group_id();
     let (state, name) = (session.service.node.state.read(), request.text("topic"));
     let topic = state.topic(name).ok_or_else(|| Refusal::TopicNotFound(name.to_owned()))?;
     let mut config = of(&topic.record, asked.queues(topic).count());
     // `raftmq mirror` marks copies with it. A topic that is made anew under its name has another one.
-    config["attributes"]["raftmq.id"] = json!(format!("{group_id:016x}.{}", topic.record.id));
+    config["attributes"]["raftmq.id"] =
+        json!(format!("{broker_group_id:016x}.{}", topic.record.id));
     // It makes no topic of a type that this protocol has no name for.
     if let [only @ 5..=6] = topic.record.message_types[..]
         && let Ok(only) = MessageType::try_from(only)

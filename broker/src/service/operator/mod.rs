@@ -183,7 +183,7 @@ impl OperatorService {
 
     /// Carries out a call here, or passes it on to the node that is responsible.
     async fn carry_out<R, A>(&self, row: Row<R, A>, request: Request<R>) -> Answer<A> {
-        let (node, own) = (&self.node, &self.node.config.group);
+        let (node, own) = (&self.node, &self.node.config.broker_group);
         let named = raftmq_proto::header(request.metadata(), BROKER_GROUP_HEADER).to_owned();
         let is_foreign = !named.is_empty() && named != *own;
         let other = match row.at {
@@ -226,12 +226,12 @@ impl OperatorService {
     async fn leader_of(&self, name: &str, needed: u32) -> Result<Other, Status> {
         let others = self.node.other_broker_groups(Default::default()).await;
         let others = others.map_err(Status::failed_precondition)?;
-        let group = others.iter().find(|group| group.name == name);
+        let broker_group = others.iter().find(|it| it.name == name);
         // An earlier version would ignore the fields that it does not know.
-        if needed > 0 && group.is_some_and(|group| group.definitions.is_none()) {
+        if needed > 0 && broker_group.is_some_and(|it| it.definitions.is_none()) {
             return Err(no_outcome(ProposeError::NotYet { needed, level: 0 }));
         }
-        let leader = group.and_then(|group| self.node.to_leader(group)).ok_or_else(|| {
+        let leader = broker_group.and_then(|it| self.node.to_leader(it)).ok_or_else(|| {
             Status::unavailable(format!("no name server knows the leader of broker group {name}"))
         })?;
         Ok(AdminClient::new(leader).max_decoding_message_size(ANSWER_BYTES_MAX))
@@ -247,7 +247,7 @@ impl OperatorService {
                 Leadership::Local { .. } | Leadership::None => return Ok(None),
             },
             Ok(Err(_)) | Err(_) => {
-                let text = "the group has no leader: a majority of its nodes must be up";
+                let text = "the broker group has no leader: a majority of its nodes must be up";
                 return Err(Status::unavailable(text));
             }
         };
@@ -268,7 +268,8 @@ impl OperatorService {
         let member = self.node.raft.members().into_iter().find(|it| it.node_id == node_id);
         let member = member.filter(|_| !matches!(self.source, Source::PeerPort));
         let other = member.and_then(|member| self.node.to_peer(&member.peer_address));
-        let unknown = || Status::not_found(format!("node {node_id} is not a member of the group"));
+        let unknown =
+            || Status::not_found(format!("node {node_id} is not a member of the broker group"));
         Ok(Some(AdminClient::new(other.ok_or_else(unknown)?)))
     }
 }

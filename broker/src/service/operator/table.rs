@@ -63,7 +63,7 @@ macro_rules! operator_calls {
             cluster_status(ClusterStatusRequest) -> ClusterStatusResponse { cluster::status, AnyMember }
             list_settings(ListSettingsRequest) -> ListSettingsResponse { cluster::settings, Member(node_id) }
             change_setting(ChangeSettingRequest) -> Setting { cluster::change_setting, Member(node_id) }
-            list_broker_groups(ListBrokerGroupsRequest) -> ListClusterResponse { cluster::groups, Anywhere }
+            list_broker_groups(ListBrokerGroupsRequest) -> ListClusterResponse { cluster::broker_groups, Anywhere }
             drain_broker_group(DrainBrokerGroupRequest) -> DrainBrokerGroupResponse { drain::drain, ConfirmedLeader }
             transfer_leader(TransferLeaderCommand) -> TransferLeaderResult { cluster::transfer_leader, Leader }
             add_node(AddNodeRequest) -> AddNodeResponse { cluster::add_node, Leader }

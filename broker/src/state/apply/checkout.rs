@@ -235,8 +235,8 @@ impl Step<'_> {
 /// Messages that this checkout hands out or holds back, in queue order: offset, hash of the message group, whether it
 /// is to be handed out.
 fn passed(part: &wire::QueueCheckout) -> Vec<(u64, u64, bool)> {
-    let held = (&part.held, &part.held_groups, false);
-    let taken = (&part.taken, &part.taken_groups, true);
+    let held = (&part.held, &part.held_message_groups, false);
+    let taken = (&part.taken, &part.taken_message_groups, true);
     let mut passed = Vec::with_capacity(part.held.len() + part.taken.len());
     for (offsets, groups, is_taken) in [held, taken] {
         // Without message groups the list of their hashes may be shorter.

@@ -103,16 +103,16 @@ impl Step<'_> {
     /// Notes whether producers are to leave this broker group, and which group stores new messages of a topic. The topic
     /// does not move while it has messages here that are not consumed.
     pub(super) fn drain(&mut self, state: &mut State, command: &wire::Drain) -> CommandReply {
-        let wire::Drain { draining, topic_id, to_group_id } = *command;
+        let wire::Drain { draining, topic_id, to_broker_group_id } = *command;
         let mut is_new = std::mem::replace(&mut state.is_draining, draining) != draining;
         self.batch.put(&[table::COUNTERS, 4], &[u8::from(draining)]);
-        let may_move = to_group_id == 0 || state.unconsumed_count(topic_id) == 0;
+        let may_move = to_broker_group_id == 0 || state.unconsumed_count(topic_id) == 0;
         if let Some(topic) = state.topics.get_mut(&topic_id).filter(|_| may_move) {
-            topic.moved_to = to_group_id;
+            topic.moved_to = to_broker_group_id;
             let key = keys::key(table::MOVED_TOPIC, &[topic_id]);
-            match to_group_id {
+            match to_broker_group_id {
                 0 => self.batch.delete(&key),
-                _ => self.batch.put(&key, &to_group_id.to_be_bytes()),
+                _ => self.batch.put(&key, &to_broker_group_id.to_be_bytes()),
             }
             is_new = true;
         }

@@ -187,7 +187,8 @@ fn checkout(start: &Model, now: &Model, dice: &mut Dice) -> Option<Command> {
                 part.dropped.push(*offset);
                 continue;
             }
-            let turn = is_its_turn(&known, out.group, *offset, |at, _| picked.contains(&at));
+            let turn =
+                is_its_turn(&known, out.message_group, *offset, |at, _| picked.contains(&at));
             let goes = (held || out.visible_at_ms <= now.time_ms) && turn;
             if (goes && dice.chance(70)) || (careless && dice.chance(50)) {
                 part.again.push(*offset);
@@ -209,23 +210,24 @@ fn checkout(start: &Model, now: &Model, dice: &mut Dice) -> Option<Command> {
                 if !wanted && !others {
                     continue;
                 }
-                let group = if fifo { message.group } else { 0 };
-                let turn = is_its_turn(&known, group, *offset, |at, _| picked.contains(&at));
-                let turn = turn && !blocked.contains(&group);
+                let message_group = if fifo { message.message_group } else { 0 };
+                let turn =
+                    is_its_turn(&known, message_group, *offset, |at, _| picked.contains(&at));
+                let turn = turn && !blocked.contains(&message_group);
                 if wanted && (turn || careless) {
                     part.taken.push(*offset);
-                    part.taken_groups.push(group);
+                    part.taken_message_groups.push(message_group);
                 } else {
                     part.held.push(*offset);
-                    part.held_groups.push(group);
-                    if group != 0 {
-                        blocked.insert(group);
+                    part.held_message_groups.push(message_group);
+                    if message_group != 0 {
+                        blocked.insert(message_group);
                     }
                 }
             }
             if !fifo {
-                part.taken_groups.clear();
-                part.held_groups.clear();
+                part.taken_message_groups.clear();
+                part.held_message_groups.clear();
             }
         }
         queues.push(part);

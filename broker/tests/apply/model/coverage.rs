@@ -161,9 +161,10 @@ fn look_at_command(
             let short = fifo && !granted.is_empty() && granted.len() < chosen + again;
             note(counts, "a checkout of a fifo group held back what it took", short);
             let run = parts.iter().any(|part| {
-                let mut groups: Vec<_> = part.taken_groups.iter().filter(|it| **it != 0).collect();
-                groups.sort_unstable();
-                groups.windows(2).any(|two| two[0] == two[1])
+                let mut message_groups: Vec<_> =
+                    part.taken_message_groups.iter().filter(|it| **it != 0).collect();
+                message_groups.sort_unstable();
+                message_groups.windows(2).any(|two| two[0] == two[1])
             });
             note(counts, "a checkout with several of one message group", run);
         }

@@ -22,7 +22,7 @@ pub struct Message {
     pub record: String,
     pub id: String,
     pub tag: u64,
-    pub group: u64,
+    pub message_group: u64,
     pub stored_ms: u64,
     pub dead_letter: bool,
     /// Batch that holds the record.
@@ -54,7 +54,7 @@ pub struct Out {
     pub delivery: u64,
     pub delivered_ms: u64,
     pub owner: String,
-    pub group: u64,
+    pub message_group: u64,
     pub attempt_hash: u64,
     /// The delivery it was until its invisible duration was changed.
     pub changed_from: u64,
@@ -151,12 +151,15 @@ pub struct Model {
 /// Of the messages before `offset` and of its message group, each is consumed or satisfies `fine`.
 pub fn is_its_turn(
     progress: &Progress,
-    group: u64,
+    message_group: u64,
     offset: u64,
     fine: impl Fn(u64, &Out) -> bool,
 ) -> bool {
     let before = progress.out.range(..offset);
-    group == 0 || before.filter(|(_, out)| out.group == group).all(|(at, out)| fine(*at, out))
+    message_group == 0
+        || before
+            .filter(|(_, out)| out.message_group == message_group)
+            .all(|(at, out)| fine(*at, out))
 }
 
 impl Model {
@@ -348,7 +351,7 @@ impl Model {
             record: text(&new.record),
             id,
             tag: new.tag_hash,
-            group: new.message_group_hash,
+            message_group: new.message_group_hash,
             stored_ms: self.time_ms,
             dead_letter: !self.topics[&topic_id].record.dead_letters_of.is_empty(),
             written: self.batch,
@@ -461,7 +464,11 @@ impl Model {
                 let Some(out) = progress.out.get(offset) else { continue };
                 let is_free = out.attempt == 0 || out.visible_at_ms <= now;
                 // Of what is held back of a message group only the first one can go.
-                let held = |it: &Out| it.attempt == 0 && it.group != 0 && it.group == out.group;
+                let held = |it: &Out| {
+                    it.attempt == 0
+                        && it.message_group != 0
+                        && it.message_group == out.message_group
+                };
                 let is_behind = held(out) && progress.out.range(..*offset).any(|(_, it)| held(it));
                 if is_free && !is_behind {
                     progress.out.remove(offset);
@@ -470,7 +477,7 @@ impl Model {
             for offset in &part.reread {
                 let Some(out) = progress.out.get(offset).cloned() else { continue };
                 let same = out.attempt_hash != 0 && out.attempt_hash == command.attempt_hash;
-                if same && is_its_turn(progress, out.group, *offset, with_it) {
+                if same && is_its_turn(progress, out.message_group, *offset, with_it) {
                     let out = Out { delivered_ms: now, ..out };
                     give(progress, *offset, out.attempt, out);
                 }
@@ -478,7 +485,7 @@ impl Model {
             for offset in &part.again {
                 let Some(out) = progress.out.get(offset).cloned() else { continue };
                 let away = out.attempt > 0 && out.visible_at_ms > now;
-                if !away && is_its_turn(progress, out.group, *offset, with_it) {
+                if !away && is_its_turn(progress, out.message_group, *offset, with_it) {
                     let attempt_hash = command.attempt_hash;
                     let out = Out { delivered_ms: now, attempt_hash, ..out };
                     give(progress, *offset, out.attempt + 1, out);
@@ -488,20 +495,21 @@ impl Model {
                 continue;
             }
             progress.cursor = part.next_offset;
-            let group = |groups: &[u64], at: usize| groups.get(at).copied().unwrap_or(0);
+            let message_group =
+                |message_groups: &[u64], at: usize| message_groups.get(at).copied().unwrap_or(0);
             for (at, offset) in part.held.iter().enumerate() {
                 if messages.contains_key(offset) {
-                    let group = group(&part.held_groups, at);
-                    progress.out.insert(*offset, Out { group, ..Default::default() });
+                    let message_group = message_group(&part.held_message_groups, at);
+                    progress.out.insert(*offset, Out { message_group, ..Default::default() });
                 }
             }
             for (at, offset) in part.taken.iter().enumerate() {
                 if !messages.contains_key(offset) {
                     continue;
                 }
-                let group = group(&part.taken_groups, at);
-                let mut out = Out { group, ..Default::default() };
-                if is_its_turn(progress, group, *offset, with_it) {
+                let message_group = message_group(&part.taken_message_groups, at);
+                let mut out = Out { message_group, ..Default::default() };
+                if is_its_turn(progress, message_group, *offset, with_it) {
                     out.delivered_ms = now;
                     out.attempt_hash = command.attempt_hash;
                     give(progress, *offset, 1, out);

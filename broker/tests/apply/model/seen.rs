@@ -35,7 +35,7 @@ pub struct SeenMessage {
     pub offset: u64,
     pub record: String,
     pub tag: u64,
-    pub group: u64,
+    pub message_group: u64,
     pub stored_ms: u64,
     pub dead_letter: bool,
 }
@@ -92,7 +92,7 @@ pub fn of_model(model: &Model) -> Seen {
                             offset: *offset,
                             record: message.record.clone(),
                             tag: message.tag,
-                            group: message.group,
+                            message_group: message.message_group,
                             stored_ms: message.stored_ms,
                             dead_letter: message.dead_letter,
                         })
@@ -139,7 +139,7 @@ fn consumption(queues: &[Progress], subscriptions: &[wire::Subscription]) -> See
         for (offset, out) in &progress.out {
             if out.attempt > 0 {
                 due.push((out.visible_at_ms, queue_id, *offset));
-            } else if is_its_turn(progress, out.group, *offset, |_, _| false) {
+            } else if is_its_turn(progress, out.message_group, *offset, |_, _| false) {
                 ready.push((queue_id, *offset));
             }
             if out.attempt_hash != 0 {
@@ -184,7 +184,7 @@ pub fn of_replica(replica: &Replica, deliveries: &HashMap<u64, u64>) -> Seen {
                     offset: *offset,
                     record: read(entry),
                     tag: entry.tag_hash,
-                    group: entry.message_group_hash,
+                    message_group: entry.message_group_hash,
                     stored_ms: entry.stored_ms,
                     dead_letter: entry.dead_letter,
                 })
@@ -249,7 +249,7 @@ fn consumption_of_replica(
         delivery: delivery(record.nonce),
         delivered_ms: record.delivered_ms,
         owner: record.renew_client_id,
-        group: record.message_group_hash,
+        message_group: record.message_group_hash,
         attempt_hash: record.attempt_hash,
         changed_from: delivery(record.changed_from),
     };

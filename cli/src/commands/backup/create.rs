@@ -40,8 +40,8 @@ pub async fn create(admin: &Admin, store: &Store, mut meter: Meter) -> Result<Ma
     let mut transfer = Transfer { node, store, meter };
     // At once, since the node keeps it only while it is being read.
     let snapshot = transfer.snapshot(&source).await?;
-    let group_id = format!("{:016x}", source.group_id);
-    let earlier = manifest::newest_of(store, &group_id).await?;
+    let broker_group_id = format!("{:016x}", source.group_id);
+    let earlier = manifest::newest_of(store, &broker_group_id).await?;
     let mut log = earlier.map_or_else(Vec::new, |earlier| earlier.log);
     // Retention has deleted the others.
     log.retain(|part| part.last_index >= source.message_first_index);
@@ -59,8 +59,8 @@ pub async fn create(admin: &Admin, store: &Store, mut meter: Meter) -> Result<Ma
     let log = transfer.log(log, source.message_first_index).await?;
     let manifest = Manifest {
         cluster: source.cluster,
-        group: source.group,
-        group_id,
+        broker_group: source.group,
+        broker_group_id,
         node_id: source.node_id,
         begun_ms,
         log,
@@ -85,7 +85,9 @@ async fn begin(admin: &Admin) -> Result<(Admin, BackupSource), Failure> {
         causes.clear();
         for address in admin.addresses() {
             let node = Admin::new(vec![address.clone()]).with_timeout(ANSWER_WITHIN);
-            let node = admin.group().map_or(node.clone(), |group| node.of_group(group));
+            let node = admin
+                .broker_group()
+                .map_or(node.clone(), |broker_group| node.of_broker_group(broker_group));
             let request = BeginBackupRequest { at_leader };
             match node.call(request, AdminClient::begin_backup).await {
                 Ok(source) => return Ok((node, source)),

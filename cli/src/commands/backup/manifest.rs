@@ -26,9 +26,11 @@ pub struct Manifest {
     #[serde(default)]
     pub manifest_md5: String,
     pub cluster: String,
-    pub group: String,
+    #[serde(rename = "group")]
+    pub broker_group: String,
     /// As `raftmq cluster status` shows it.
-    pub group_id: String,
+    #[serde(rename = "group_id")]
+    pub broker_group_id: String,
     /// The node that was copied.
     pub node_id: u64,
     /// Milliseconds since 1970, like all times here.
@@ -70,7 +72,7 @@ impl Manifest {
         let time = output::time_ms(seconds * 1000).replace(['-', ':', 'Z'], "");
         // Object stores write other characters in a way of their own.
         let is_special = |it: char| !it.is_ascii_alphanumeric() && !"-_.".contains(it);
-        format!("{}-{time}.{ms:03}Z", self.group.replace(is_special, "-"))
+        format!("{}-{time}.{ms:03}Z", self.broker_group.replace(is_special, "-"))
     }
 
     /// Where it ends.
@@ -147,13 +149,15 @@ pub async fn all(store: &Store) -> Result<Vec<Manifest>, Failure> {
 }
 
 /// The newest backup of a group that can be read.
-pub async fn newest_of(store: &Store, group_id: &str) -> Result<Option<Manifest>, Failure> {
+pub async fn newest_of(store: &Store, broker_group_id: &str) -> Result<Option<Manifest>, Failure> {
     let mut names = store.names().await?;
     // Those of one group by time.
     names.sort();
     for name in names.iter().rev() {
         match Manifest::read(store, name).await {
-            Ok(manifest) if manifest.group_id == group_id => return Ok(Some(manifest)),
+            Ok(manifest) if manifest.broker_group_id == broker_group_id => {
+                return Ok(Some(manifest));
+            }
             Ok(_) => (),
             Err(error) => tracing::warn!(%error, "ignoring an earlier backup that cannot be read"),
         }
@@ -162,15 +166,19 @@ pub async fn newest_of(store: &Store, group_id: &str) -> Result<Option<Manifest>
 }
 
 /// The backups of one group, the one that ends first at the beginning, up to the one called `name`.
-pub async fn of_one_group(store: &Store, name: Option<&str>) -> Result<Vec<Manifest>, Failure> {
+pub async fn of_one_broker_group(
+    store: &Store,
+    name: Option<&str>,
+) -> Result<Vec<Manifest>, Failure> {
     let mut all = all(store).await?;
     let is_meant = |manifest: &Manifest| name.is_none_or(|name| manifest.name() == name);
     let missing = || {
         let text = name.map(|name| format!("there is no backup {name}"));
         Failure::new(Exit::NotFound, text.as_deref().unwrap_or("there are no backups"))
     };
-    let group_id = all.iter().rfind(|it| is_meant(it)).ok_or_else(missing)?.group_id.clone();
-    let is_other = |manifest: &Manifest| manifest.group_id != group_id;
+    let broker_group_id =
+        all.iter().rfind(|it| is_meant(it)).ok_or_else(missing)?.broker_group_id.clone();
+    let is_other = |manifest: &Manifest| manifest.broker_group_id != broker_group_id;
     if name.is_none() && all.iter().any(is_other) {
         let failure = Failure::usage("there are backups of more than one group");
         return Err(failure.hint("name one with --backup; `raftmq backup list` shows them"));
@@ -194,9 +202,9 @@ pub fn written_ms(frame: &Frame) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn manifest(group_id: &str, begun_ms: u64) -> Manifest {
-        let (group, group_id) = ("broker-a".to_owned(), group_id.to_owned());
-        Manifest { group, group_id, begun_ms, ..Manifest::new() }
+    fn manifest(broker_group_id: &str, begun_ms: u64) -> Manifest {
+        let (broker_group, broker_group_id) = ("broker-a".to_owned(), broker_group_id.to_owned());
+        Manifest { broker_group, broker_group_id, begun_ms, ..Manifest::new() }
     }
 
     #[test]
@@ -204,7 +212,7 @@ mod tests {
         let name = manifest("1", 1_609_459_200_007).name();
         assert_eq!(name, "broker-a-20210101T000000.007Z");
         assert!(name < manifest("1", 1_609_459_200_010).name());
-        let odd = Manifest { group: "a/b c%\u{e9}".to_owned(), ..manifest("1", 0) };
+        let odd = Manifest { broker_group: "a/b c%\u{e9}".to_owned(), ..manifest("1", 0) };
         assert!(odd.name().starts_with("a-b-c---1970"), "{}", odd.name());
     }
 
@@ -212,14 +220,14 @@ mod tests {
     async fn only_backups_of_one_group_go_together() {
         let directory = tempfile::tempdir().unwrap();
         let store = Store::open(directory.path().to_str().unwrap()).unwrap();
-        assert!(of_one_group(&store, None).await.is_err());
+        assert!(of_one_broker_group(&store, None).await.is_err());
         let backups = [manifest("1", 1000), manifest("2", 2000), manifest("1", 3000)];
         for backup in &backups {
             backup.write(&store).await.unwrap();
         }
-        assert!(of_one_group(&store, None).await.is_err());
+        assert!(of_one_broker_group(&store, None).await.is_err());
         let begun = async |name: &str| {
-            let backups = of_one_group(&store, Some(name)).await.unwrap();
+            let backups = of_one_broker_group(&store, Some(name)).await.unwrap();
             Vec::from_iter(backups.iter().map(|backup| backup.begun_ms))
         };
         assert_eq!(begun(&backups[2].name()).await, [1000, 3000]);

@@ -60,7 +60,8 @@ impl Plan {
             }
             (None, None) => {
                 let earliest = output::time_ms(next.last().last_written_ms);
-                let text = format!("the oldest backup shows the group as it was at {earliest}");
+                let text =
+                    format!("the oldest backup shows the broker group as it was at {earliest}");
                 return Err(
                     Failure::new(Exit::NotFound, text).hint("give that time, or a later one")
                 );
@@ -130,7 +131,7 @@ impl Plan {
             match frames.iter().find_map(|(frame, _)| manifest::written_ms(frame)) {
                 Some(first_ms) if first_ms > self.until_ms => {
                     let earliest = output::time_ms(first_ms);
-                    let text = format!("the group had nothing before {earliest}");
+                    let text = format!("the broker group had nothing before {earliest}");
                     return Err(
                         Failure::new(Exit::NotFound, text).hint("give that time, or a later one")
                     );

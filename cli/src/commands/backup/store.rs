@@ -103,7 +103,7 @@ impl Store {
             Err(error) => return Err(self.failed("read", &name, &error)),
         };
         Err(Failure::failed(format!(
-            "{name} in {} is {what}: make a new backup with `raftmq backup create`; if the group is gone, try \
+            "{name} in {} is {what}: make a new backup with `raftmq backup create`; if the broker group is gone, try \
              another one with --backup",
             self.0.place()
         )))

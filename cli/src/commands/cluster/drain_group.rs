@@ -64,14 +64,14 @@ struct BacklogView {
 }
 
 pub async fn run(args: DrainGroupArgs, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
-    let group = admin.of_group(&args.name);
+    let broker_group = admin.of_broker_group(&args.name);
     let mut request = DrainBrokerGroupRequest { cancel: args.cancel, has_begun: false };
     let mut progress = Progress::new(output, 1);
     let mut answered = None;
     // How many messages had been sent to the group, and since when.
     let mut quiet = (0, Instant::now());
     loop {
-        let left = group.call(request, AdminClient::drain_broker_group).await;
+        let left = broker_group.call(request, AdminClient::drain_broker_group).await;
         let left = match left {
             Ok(left) => left,
             Err(error) => {

@@ -30,17 +30,18 @@ pub struct RecoverArgs {
     data_dirs: Vec<PathBuf>,
 
     /// Do it; without this, the command only says what each node has
-    #[arg(long, requires = "group_id")]
+    #[arg(long, requires = "broker_group_id")]
     execute: bool,
 
-    /// The id of the old group, as this command shows it without --execute
-    #[arg(long, value_name = "ID")]
-    group_id: Option<String>,
+    /// The id of the old broker group, as this command shows it without --execute
+    #[arg(long = "group-id", value_name = "ID")]
+    broker_group_id: Option<String>,
 }
 
 #[derive(Serialize)]
 struct View {
-    group_id: String,
+    #[serde(rename = "group_id")]
+    broker_group_id: String,
     /// The one with most, first.
     nodes: Vec<NodeView>,
     /// Its next start makes a new group.
@@ -64,17 +65,21 @@ pub async fn run(args: RecoverArgs, output: OutputArgs) -> Result<(), Failure> {
     let survivors = args.data_dirs.iter().map(|directory| read(directory, output));
     let mut survivors = survivors.collect::<Result<Vec<_>, _>>()?;
     survivors.sort_by_cached_key(|survivor| NodeView::from(survivor).rank());
-    let group_ids = Vec::from_iter(survivors.iter().map(|it| format!("{:016x}", it.group_id)));
-    let group_id = group_ids[0].clone();
-    if let Some(other) = group_ids.iter().find(|other| **other != group_id) {
-        let text = format!("these are nodes of two groups: {group_id} and {other}");
+    let broker_group_ids =
+        Vec::from_iter(survivors.iter().map(|it| format!("{:016x}", it.group_id)));
+    let broker_group_id = broker_group_ids[0].clone();
+    if let Some(other) = broker_group_ids.iter().find(|other| **other != broker_group_id) {
+        let text = format!("these are nodes of two broker groups: {broker_group_id} and {other}");
         return Err(Failure::usage(text));
     }
     let nodes = survivors.iter().map(NodeView::from).collect();
-    let view = View { group_id, nodes, executed: args.execute };
+    let view = View { broker_group_id, nodes, executed: args.execute };
     if args.execute {
-        if args.group_id.as_ref() != Some(&view.group_id) {
-            let text = format!("--group-id is not that of this group, which is {}", view.group_id);
+        if args.broker_group_id.as_ref() != Some(&view.broker_group_id) {
+            let text = format!(
+                "--group-id is not that of this broker group, which is {}",
+                view.broker_group_id
+            );
             return Err(Failure::usage(text));
         }
         let best = survivors.remove(0);
@@ -83,7 +88,7 @@ pub async fn run(args: RecoverArgs, output: OutputArgs) -> Result<(), Failure> {
             "made by `raftmq cluster recover` at {} from node {} of group {}, whose last entry is {} of term {}\n",
             output::time(SystemTime::now()),
             best.node_id,
-            view.group_id,
+            view.broker_group_id,
             best.last.index,
             best.last.term
         );
@@ -115,9 +120,9 @@ async fn check_that_nobody_runs(best: &Survivor, others: &[Survivor]) -> Result<
     if objections.is_empty() {
         return Ok(());
     }
-    let text = format!("there must be no other group: {}", objections.join(", "));
+    let text = format!("there must be no other broker group: {}", objections.join(", "));
     Err(Failure::new(Exit::Unavailable, text).hint(
-        "if a majority of the group can start, start it; otherwise stop these first. Add this node to a new group that \
+        "if a majority of the broker group can start, start it; otherwise stop these first. Add this node to a new group that \
          is there already",
     ))
 }
@@ -168,20 +173,20 @@ fn text(view: &View) -> String {
     };
     let next = match view.executed {
         true => format!(
-            "The next start of node {} makes a new group of what it has. Start every other node with an empty data \
+            "The next start of node {} makes a new broker group of what it has. Start every other node with an empty data \
              directory, and add it: raftmq cluster add-node HOST:PORT",
             best.node_id
         ),
         false => format!(
-            "Node {} has the most. What the group acknowledged after {} may be missing there.{more} If no \
-             majority can ever start again, make a new group of it:\n  raftmq cluster recover --data-dir {} --execute --group-id {}",
+            "Node {} has the most. What the broker group acknowledged after {} may be missing there.{more} If no \
+             majority can ever start again, make a new broker group of it:\n  raftmq cluster recover --data-dir {} --execute --group-id {}",
             best.node_id,
             best.last_written,
             names::quoted(&best.data_dir),
-            view.group_id
+            view.broker_group_id
         ),
     };
-    format!("group {}\n{table}\n{next}\n", view.group_id)
+    format!("broker group {}\n{table}\n{next}\n", view.broker_group_id)
 }
 
 #[cfg(test)]
@@ -203,7 +208,8 @@ mod tests {
         assert!(node(2, 5, &[]).rank() < node(2, 5, &lacks).rank());
         assert!(node(2, 6, &lacks).rank() < node(2, 5, &[]).rank());
         assert!(node(3, 4, &[]).rank() < node(2, 5, &[]).rank());
-        let view = |node| View { group_id: String::new(), nodes: vec![node], executed: false };
+        let view =
+            |node| View { broker_group_id: String::new(), nodes: vec![node], executed: false };
         assert!(text(&view(node(2, 5, &lacks))).contains("DAMAGE says"));
         assert!(!text(&view(node(2, 5, &[]))).contains("DAMAGE says"));
     }

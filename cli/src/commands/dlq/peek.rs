@@ -120,7 +120,7 @@ fn text(letter: &LetterView) -> String {
         letter.attempts.map(|attempts| format!("after {attempts} attempts")),
         letter.age_ms.map(|ms| format!("{} ago", output::duration_ms(ms as u64))),
         letter.tag.as_ref().map(|tag| format!("tag {tag}")),
-        letter.message_group.as_ref().map(|group| format!("message group {group}")),
+        letter.message_group.as_ref().map(|message_group| format!("message group {message_group}")),
     ];
     let keys = letter.keys.iter().map(|key| format!("key {key}"));
     let properties = letter.properties.iter().map(|(key, value)| format!("{key}={value}"));

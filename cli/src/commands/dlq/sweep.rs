@@ -93,9 +93,9 @@ pub async fn run(
     let mut swept = SweptView::new(verb, args.group.clone(), args.execute);
     let pace = Pace { started: Instant::now(), rate: args.rate.filter(|_| args.execute) };
     let mut outcomes = Vec::new();
-    for admin in admin.by_group().await {
+    for admin in admin.by_broker_group().await {
         let outcome = sweep(&admin, &args, &pace, output, &mut swept).await;
-        outcomes.push((admin.group().unwrap_or_default().to_owned(), outcome));
+        outcomes.push((admin.broker_group().unwrap_or_default().to_owned(), outcome));
     }
     swept.finish(outcomes)?;
     output.print(&swept, text)

@@ -10,7 +10,7 @@ use raftmq_proto::raftmq::GroupRoute;
 use raftmq_proto::raftmq::MemberStatus;
 use raftmq_proto::raftmq::NodeStatusResponse;
 use raftmq_proto::raftmq::RouteTopic;
-use raftmq_proto::route::group_of;
+use raftmq_proto::route::broker_group_of;
 use raftmq_proto::route::is_ordered;
 use serde::Serialize;
 
@@ -29,10 +29,10 @@ const RENEWAL_MS: u64 = 14 * 86_400_000;
 pub struct Figures {
     pub endpoints: Vec<Endpoint>,
     /// Broker groups from which a name server no longer hears.
-    pub silent_groups: BTreeSet<String>,
+    pub silent_broker_groups: BTreeSet<String>,
     pub advertised: Vec<Advertised>,
     /// As the nodes of each broker group see it; none: no admin port answers.
-    pub groups: Vec<ClusterStatusResponse>,
+    pub broker_groups: Vec<ClusterStatusResponse>,
     /// Which nodes would not start again, and why.
     pub restart_problems: Vec<String>,
     /// When they were asked and had answered, by the clock of this machine, in milliseconds since 1970.
@@ -77,11 +77,11 @@ fn unanswered(wrong: &str, cause: &str, fix: &str) -> Finding {
 
 pub fn judge(figures: &Figures) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for group in &figures.groups {
-        findings.extend(members(group));
-        findings.extend(differences(group));
-        findings.extend(disks(group));
-        findings.extend(certificates(group, figures.answered_ms));
+    for broker_group in &figures.broker_groups {
+        findings.extend(members(broker_group));
+        findings.extend(differences(broker_group));
+        findings.extend(disks(broker_group));
+        findings.extend(certificates(broker_group, figures.answered_ms));
     }
     let restarts = figures.restart_problems.iter();
     findings.extend(restarts.map(|wrong| finding(wrong, "correct that before the node restarts")));
@@ -93,13 +93,13 @@ pub fn judge(figures: &Figures) -> Vec<Finding> {
     findings
 }
 
-fn members(group: &ClusterStatusResponse) -> Vec<Finding> {
+fn members(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
     let mut findings = Vec::new();
-    if cluster::leader(group).is_none() {
+    if cluster::leader(broker_group).is_none() {
         let fix = "start the nodes that do not answer, or repair the network between them";
-        findings.push(finding(cluster::without_leader(group), fix));
+        findings.push(finding(cluster::without_leader(broker_group), fix));
     }
-    for member in &group.members {
+    for member in &broker_group.members {
         let (node_id, name) = (member.node_id, &member.broker_name);
         let trouble = member.status.as_ref().map_or("", |status| &status.trouble);
         if !member.unreachable.is_empty() {
@@ -107,7 +107,7 @@ fn members(group: &ClusterStatusResponse) -> Vec<Finding> {
             let fix = format!(
                 "start it; if its machine is lost, start a new node and type \
                  `raftmq cluster replace-node {node_id} HOST:PORT --broker-group {}`",
-                names::quoted(&group.group)
+                names::quoted(&broker_group.group)
             );
             let wrong = format!("{name} does not answer the others at {peer}");
             findings.push(unanswered(&wrong, cause, &fix));
@@ -115,7 +115,7 @@ fn members(group: &ClusterStatusResponse) -> Vec<Finding> {
             let fix = "its log says more; `raftmq cluster status` shows when it is over";
             findings.push(finding(format!("{name} reports: {trouble}"), fix));
         } else if let Some(why) = not_ready(member)
-            && cluster::leader(group).is_some()
+            && cluster::leader(broker_group).is_some()
         {
             let fix = "if this lasts, its disk or CPU is too slow (`raftmq why slow`), or a firewall keeps the leader \
                        from its peer port";
@@ -132,23 +132,23 @@ fn not_ready(member: &MemberStatus) -> Option<&str> {
 }
 
 /// Versions and settings that nodes should have alike.
-fn differences(group: &ClusterStatusResponse) -> Vec<Finding> {
+fn differences(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let versions = cluster::statuses(group).map(|status| (status.node_id, &*status.version));
+    let versions = cluster::statuses(broker_group).map(|status| (status.node_id, &*status.version));
     if let Some(versions) = by_value(versions) {
-        let wrong = format!("nodes of {} have different versions: {versions}", group.group);
+        let wrong = format!("nodes of {} have different versions: {versions}", broker_group.group);
         let fix = "finish the upgrade, one node after the other, or take it back";
         findings.push(finding(wrong, fix));
     }
     let keys: BTreeSet<&String> =
-        cluster::statuses(group).flat_map(|status| status.settings.keys()).collect();
+        cluster::statuses(broker_group).flat_map(|status| status.settings.keys()).collect();
     for key in keys {
         // An older version does not say.
-        let values = cluster::statuses(group)
+        let values = cluster::statuses(broker_group)
             .filter_map(|status| Some((status.node_id, status.settings.get(key)?.as_str())));
         if let Some(values) = by_value(values) {
             findings.push(finding(
-                format!("{key} is not the same at all nodes of {}: {values}", group.group),
+                format!("{key} is not the same at all nodes of {}: {values}", broker_group.group),
                 format!("set {key} alike, and restart these nodes one after the other"),
             ));
         }
@@ -173,9 +173,9 @@ fn by_value<'a>(values: impl Iterator<Item = (u64, &'a str)>) -> Option<String> 
 fn clocks(figures: &Figures) -> Vec<Finding> {
     let (asked_ms, answered_ms) = (figures.asked_ms, figures.answered_ms);
     let all = figures
-        .groups
+        .broker_groups
         .iter()
-        .flat_map(|group| cluster::statuses(group).map(move |status| (&group.group, status)));
+        .flat_map(|it| cluster::statuses(it).map(move |status| (&it.group, status)));
     // An older version does not say.
     let clocks: Vec<_> = all.filter(|(_, status)| status.clock_ms > 0).collect();
     let ahead_ms = |status: &NodeStatusResponse| status.clock_ms.saturating_sub(answered_ms);
@@ -197,7 +197,7 @@ fn clocks(figures: &Figures) -> Vec<Finding> {
         };
         return off_ms.filter(|ms| wrong(*ms)).map(own).into_iter().collect();
     }
-    let of_node = |(group, status): &(&String, &NodeStatusResponse)| {
+    let of_node = |(broker_group, status): &(&String, &NodeStatusResponse)| {
         let off = match (ahead_ms(status), behind_ms(status)) {
             (ms, _) if wrong(ms) => format!("{} ahead of", output::duration_ms(ms)),
             (_, ms) if wrong(ms) => format!("{} behind", output::duration_ms(ms)),
@@ -205,7 +205,7 @@ fn clocks(figures: &Figures) -> Vec<Finding> {
         };
         Some(finding(
             format!(
-                "the clock of node {} of {group} is {off} that of this machine",
+                "the clock of node {} of {broker_group} is {off} that of this machine",
                 status.node_id
             ),
             "synchronize the wrong one with NTP (`timedatectl`), and restart the node if it was off by minutes",
@@ -214,7 +214,7 @@ fn clocks(figures: &Figures) -> Vec<Finding> {
     clocks.iter().filter_map(of_node).collect()
 }
 
-fn disks(group: &ClusterStatusResponse) -> Vec<Finding> {
+fn disks(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
     let of_member = |member: &MemberStatus| {
         let (status, reserve) = (member.status.as_ref()?, member.disk_reserve_bytes);
         // Messages that were refused are taken again when there is a quarter more.
@@ -231,10 +231,10 @@ fn disks(group: &ClusterStatusResponse) -> Vec<Finding> {
             )
         })
     };
-    group.members.iter().filter_map(of_member).collect()
+    broker_group.members.iter().filter_map(of_member).collect()
 }
 
-fn certificates(group: &ClusterStatusResponse, now_ms: u64) -> Vec<Finding> {
+fn certificates(broker_group: &ClusterStatusResponse, now_ms: u64) -> Vec<Finding> {
     let of_node = |status: &NodeStatusResponse| {
         let ends_ms = status.certificate_ends_ms;
         // 0: it has none in files.
@@ -244,28 +244,28 @@ fn certificates(group: &ClusterStatusResponse, now_ms: u64) -> Vec<Finding> {
                     "the certificate in {} of node {} of {} ends at {}",
                     status.certificate,
                     status.node_id,
-                    group.group,
+                    broker_group.group,
                     output::time_ms(ends_ms)
                 ),
                 "put a new one with its key in its place: the node uses it within a minute (docs/security.md)",
             )
         })
     };
-    cluster::statuses(group).filter_map(of_node).collect()
+    cluster::statuses(broker_group).filter_map(of_node).collect()
 }
 
 fn endpoints(figures: &Figures) -> Vec<Finding> {
     // A group without a leader is in no route.
-    let led = figures.groups.iter().filter(|group| cluster::leader(group).is_some());
-    let mut known: BTreeSet<&str> = led.map(|group| &*group.group).collect();
+    let led = figures.broker_groups.iter().filter(|it| cluster::leader(it).is_some());
+    let mut known: BTreeSet<&str> = led.map(|it| &*it.group).collect();
     let answers = figures.endpoints.iter().filter_map(|endpoint| endpoint.answer.as_ref().ok());
     known.extend(answers.flatten().flatten().map(|route| &*route.group));
     let mut findings = Vec::new();
-    for group in &figures.silent_groups {
-        let is_asked = figures.groups.iter().any(|asked| asked.group == *group);
-        if !is_asked && !known.contains(&**group) {
+    for broker_group in &figures.silent_broker_groups {
+        let is_asked = figures.broker_groups.iter().any(|asked| asked.group == *broker_group);
+        if !is_asked && !known.contains(&**broker_group) {
             findings.push(finding(
-                format!("broker group {group} has no leader: name servers no longer hear from it"),
+                format!("broker group {broker_group} has no leader: name servers no longer hear from it"),
                 "start its nodes; `raftmq cluster status --admin` with the admin port of one says more",
             ));
         }
@@ -279,7 +279,8 @@ fn endpoints(figures: &Figures) -> Vec<Finding> {
             )),
             Ok(None) => {}
             Ok(Some(routes)) => {
-                let lacks = |group: &&str| !routes.iter().any(|route| route.group == **group);
+                let lacks =
+                    |broker_group: &&str| !routes.iter().any(|route| route.group == **broker_group);
                 let missing: Vec<&str> = known.iter().copied().filter(lacks).collect();
                 let wrong = match (routes.is_empty(), missing.is_empty()) {
                     (true, _) => format!("name server {address} knows no broker group"),
@@ -300,7 +301,7 @@ fn endpoints(figures: &Figures) -> Vec<Finding> {
 /// name servers had restarted.
 fn ordered_topics(figures: &Figures) -> Vec<Finding> {
     let answers = figures.endpoints.iter().filter_map(|endpoint| endpoint.answer.as_ref().ok());
-    let mut groups: BTreeMap<(&str, &str), BTreeSet<&str>> = BTreeMap::new();
+    let mut broker_groups: BTreeMap<(&str, &str), BTreeSet<&str>> = BTreeMap::new();
     // Topics move away from a group that is being drained.
     for route in answers.flatten().flatten().filter(|route| !route.is_draining) {
         let ordered = |topic: &&RouteTopic| {
@@ -308,14 +309,14 @@ fn ordered_topics(figures: &Figures) -> Vec<Finding> {
                 && names::new_topic(&topic.name).is_ok()
         };
         for topic in route.topics.iter().filter(ordered) {
-            groups.entry((&route.cluster, &topic.name)).or_default().insert(&route.group);
+            broker_groups.entry((&route.cluster, &topic.name)).or_default().insert(&route.group);
         }
     }
-    groups.retain(|_, groups| groups.len() > 1);
-    let twice = groups.into_iter().map(|((_, topic), groups)| {
-        let groups = Vec::from_iter(groups).join(" and ");
+    broker_groups.retain(|_, broker_groups| broker_groups.len() > 1);
+    let twice = broker_groups.into_iter().map(|((_, topic), broker_groups)| {
+        let broker_groups = Vec::from_iter(broker_groups).join(" and ");
         finding(
-            format!("topic {topic} is in {groups}, so its messages are in no order"),
+            format!("topic {topic} is in {broker_groups}, so its messages are in no order"),
             format!(
                 "let consumers catch up, and delete it in all but one: `raftmq topic delete {} --broker-group NAME`",
                 names::quoted(topic)
@@ -398,26 +399,26 @@ fn addresses(figures: &Figures) -> Vec<Finding> {
 
 /// Whether all nodes of one broker group send clients there, and none of them has this address itself.
 fn is_load_balancer(figures: &Figures, address: &str, brokers: &[&str]) -> bool {
-    let group = brokers.first().map(|broker| group_of(broker));
-    let is_in_group = |broker: &str| Some(group_of(broker)) == group;
+    let broker_group = brokers.first().map(|broker| broker_group_of(broker));
+    let is_in_broker_group = |broker: &str| Some(broker_group_of(broker)) == broker_group;
     let mut all = figures.advertised.iter().map(|advertised| &*advertised.broker);
-    let mut members = figures.groups.iter().flat_map(|group| &group.members);
-    all.all(|broker| is_in_group(broker) == brokers.contains(&broker))
+    let mut members = figures.broker_groups.iter().flat_map(|it| &it.members);
+    all.all(|broker| is_in_broker_group(broker) == brokers.contains(&broker))
         && !members.any(|member| {
-            is_in_group(&member.broker_name) && host(&member.peer_address) == host(address)
+            is_in_broker_group(&member.broker_name) && host(&member.peer_address) == host(address)
         })
 }
 
 /// Brokers that do not run, which is another finding.
 fn absent(figures: &Figures) -> BTreeSet<&str> {
-    let members = figures.groups.iter().flat_map(|group| &group.members);
+    let members = figures.broker_groups.iter().flat_map(|it| &it.members);
     let members = members.filter(|member| !member.unreachable.is_empty());
     members.map(|member| &*member.broker_name).collect()
 }
 
 /// Brokers that others find at an address of the network, and that tell clients one of loopback.
 fn to_themselves(figures: &Figures) -> BTreeSet<&str> {
-    let members = figures.groups.iter().flat_map(|group| &group.members);
+    let members = figures.broker_groups.iter().flat_map(|it| &it.members);
     let wrong = members.filter(|member| {
         let status = member.status.as_ref();
         let client = status.map_or("", |status| &status.client_address);
@@ -466,9 +467,9 @@ mod tests {
                 address: "ns:8081".to_owned(),
                 answer: Ok(Some(vec![route])),
             }],
-            silent_groups: BTreeSet::new(),
+            silent_broker_groups: BTreeSet::new(),
             advertised: (1..=3).map(advertised).collect(),
-            groups: vec![ClusterStatusResponse {
+            broker_groups: vec![ClusterStatusResponse {
                 group: "broker-a".to_owned(),
                 members: (1..=3).map(member).collect(),
                 voter_count: 3,
@@ -481,7 +482,7 @@ mod tests {
     }
 
     fn status(figures: &mut Figures, node_id: usize) -> &mut NodeStatusResponse {
-        figures.groups[0].members[node_id - 1].status.as_mut().unwrap()
+        figures.broker_groups[0].members[node_id - 1].status.as_mut().unwrap()
     }
 
     /// What is found when one thing is changed.
@@ -499,14 +500,14 @@ mod tests {
     #[test]
     fn a_node_that_is_down_is_told_once() {
         let wrong = after(|figures| {
-            let member = &mut figures.groups[0].members[2];
+            let member = &mut figures.broker_groups[0].members[2];
             (member.status, member.unreachable) = (None, "connection refused".to_owned());
             figures.advertised[2].silent = Some("connection refused".to_owned());
         });
         let told = "broker-a-3 does not answer the others at 10.0.0.3:8082: connection refused";
         assert_eq!(wrong, [told]);
         let mut figures = well();
-        figures.groups[0].members[2].unreachable = "connection refused".to_owned();
+        figures.broker_groups[0].members[2].unreachable = "connection refused".to_owned();
         // Another group may have a node 3, too.
         let fix = &judge(&figures)[0].fix;
         assert!(fix.contains("replace-node 3 HOST:PORT --broker-group broker-a`"), "{fix}");
@@ -540,7 +541,7 @@ mod tests {
     fn a_group_without_a_leader_names_who_is_missing() {
         let wrong = after(|figures| {
             for place in [1, 2] {
-                let member = &mut figures.groups[0].members[place];
+                let member = &mut figures.broker_groups[0].members[place];
                 (member.status, member.unreachable) = (None, "timed out".to_owned());
             }
         });
@@ -552,7 +553,7 @@ mod tests {
     fn a_group_of_which_no_node_answers_is_found() {
         let wrong = after(|figures| {
             // The first one is unknown to one name server only.
-            figures.silent_groups = ["broker-a", "broker-b"].map(str::to_owned).into();
+            figures.silent_broker_groups = ["broker-a", "broker-b"].map(str::to_owned).into();
         });
         let told = "broker group broker-b has no leader: name servers no longer hear from it";
         assert_eq!(wrong, [told]);
@@ -567,8 +568,8 @@ mod tests {
         };
         let wrong = |is_draining| {
             after(|figures| {
-                let route = |group: &str| GroupRoute {
-                    group: group.to_owned(),
+                let route = |broker_group: &str| GroupRoute {
+                    group: broker_group.to_owned(),
                     topics: vec![
                         topic("orders", MessageType::Fifo),
                         topic("logs", MessageType::Normal),
@@ -589,8 +590,8 @@ mod tests {
     fn clusters_that_share_a_name_server_and_a_topic_are_found() {
         let wrong = |topics: [&str; 2]| {
             after(|figures| {
-                let route = |group: &str, cluster: &str, topic: &str| GroupRoute {
-                    group: group.to_owned(),
+                let route = |broker_group: &str, cluster: &str, topic: &str| GroupRoute {
+                    group: broker_group.to_owned(),
                     cluster: cluster.to_owned(),
                     topics: vec![RouteTopic { name: topic.to_owned(), ..RouteTopic::default() }],
                     ..GroupRoute::default()
@@ -690,8 +691,8 @@ mod tests {
         let wrong = after(|figures| {
             figures.asked_ms += 60_000;
             figures.answered_ms += 60_000;
-            figures.groups[0].members.truncate(1);
-            figures.groups.push(figures.groups[0].clone());
+            figures.broker_groups[0].members.truncate(1);
+            figures.broker_groups.push(figures.broker_groups[0].clone());
         });
         let own = wrong.iter().filter(|wrong| wrong.starts_with("the clock of this machine"));
         assert_eq!(own.count(), 1, "{wrong:?}");

@@ -228,7 +228,7 @@ async fn create_topic(
     let brokers = to.brokers().await?;
     let each = sources.len().div_ceil(brokers.len().max(1));
     let is_fifo = kind.is_some_and(|kind| kind == "FIFO");
-    let of_all_names = queues_of_group(sources.len(), brokers.len(), is_fifo);
+    let of_all_names = queues_of_broker_group(sources.len(), brokers.len(), is_fifo);
     for broker in brokers {
         let create = Frame::request(codes::UPDATE_AND_CREATE_TOPIC)
             .with("topic", topic)
@@ -248,7 +248,7 @@ async fn create_topic(
 
 /// How many queues a group of RaftMQ's nodes makes for a topic that needs `count`. It has several broker names, and can
 /// divide any number among them. A topic of type FIFO is in one group only, and cannot get more queues later.
-fn queues_of_group(count: usize, brokers: usize, is_fifo: bool) -> usize {
+fn queues_of_broker_group(count: usize, brokers: usize, is_fifo: bool) -> usize {
     let names = BROKER_NAMES as usize;
     (count * names).div_ceil(if is_fifo { names } else { brokers.max(1) })
 }
@@ -399,7 +399,7 @@ mod tests {
     #[test]
     fn a_topic_has_a_queue_for_each_that_is_copied_to_it() {
         // Two groups of nodes have six broker names.
-        assert_eq!([3, 6].map(|brokers| queues_of_group(8, brokers, false)), [8, 4]);
-        assert_eq!([3, 6].map(|brokers| queues_of_group(8, brokers, true)), [8, 8]);
+        assert_eq!([3, 6].map(|brokers| queues_of_broker_group(8, brokers, false)), [8, 4]);
+        assert_eq!([3, 6].map(|brokers| queues_of_broker_group(8, brokers, true)), [8, 8]);
     }
 }

@@ -66,10 +66,13 @@ pub fn is_classic(described: &DescribeGroupResponse) -> bool {
 }
 
 pub fn judge(figures: &Figures) -> Cause {
-    if let Some(group) = &figures.leaderless {
-        let (count, all) = (cluster::statuses(group).count(), group.members.len());
+    if let Some(broker_group) = &figures.leaderless {
+        let (count, all) = (cluster::statuses(broker_group).count(), broker_group.members.len());
         return Cause {
-            cause: format!("messages are not handed out: {}", cluster::without_leader(group)),
+            cause: format!(
+                "messages are not handed out: {}",
+                cluster::without_leader(broker_group)
+            ),
             next: "raftmq cluster status".to_owned(),
             figures: vec![format!("{count} of {all} nodes answer")],
         };
@@ -417,8 +420,9 @@ mod tests {
 
     #[test]
     fn without_a_leader_nothing_is_handed_out() {
-        let group = ClusterStatusResponse { voter_count: 3, ..ClusterStatusResponse::default() };
-        let found = judge(&Figures { leaderless: Some(group), ..Figures::default() });
+        let broker_group =
+            ClusterStatusResponse { voter_count: 3, ..ClusterStatusResponse::default() };
+        let found = judge(&Figures { leaderless: Some(broker_group), ..Figures::default() });
         assert!(found.cause.contains("has no leader"), "{found:?}");
         assert_eq!(found.next, "raftmq cluster status");
     }

@@ -18,7 +18,7 @@ use crate::commands::cluster;
 #[derive(Debug)]
 pub struct Figures {
     pub topic: String,
-    pub group: ClusterStatusResponse,
+    pub broker_group: ClusterStatusResponse,
     pub before: Described,
     pub after: Described,
     pub apart: Duration,
@@ -47,7 +47,7 @@ impl From<Result<DescribeTopicResponse, AdminError>> for Described {
 
 impl Described {
     /// Whether no other broker group can have it, as its messages have an order.
-    pub fn is_in_one_group(&self) -> bool {
+    pub fn is_in_one_broker_group(&self) -> bool {
         let Self::Topic(DescribeTopicResponse { topic: Some(topic), .. }) = self else {
             return false;
         };
@@ -70,8 +70,8 @@ pub fn judge(figures: &Figures) -> Cause {
         Ok(()) => format!("clients get a route to it at {endpoint}"),
         Err(error) => format!("clients get no route to it at {endpoint}: {error}"),
     });
-    let leader = match cluster::leader(&figures.group) {
-        Some(leader) => format!("node {} of {} leads", leader.node_id, figures.group.group),
+    let leader = match cluster::leader(&figures.broker_group) {
+        Some(leader) => format!("node {} of {} leads", leader.node_id, figures.broker_group.group),
         None => "no node leads".to_owned(),
     };
     let told = [leader, format!("{rate:.0} messages a second are stored")];
@@ -80,8 +80,8 @@ pub fn judge(figures: &Figures) -> Cause {
 
 fn find(figures: &Figures, rate: f64) -> (String, String) {
     let status = "raftmq cluster status".to_owned();
-    if cluster::leader(&figures.group).is_none() {
-        return (cluster::without_leader(&figures.group), status);
+    if cluster::leader(&figures.broker_group).is_none() {
+        return (cluster::without_leader(&figures.broker_group), status);
     }
     let (name, word) = (&figures.topic, names::quoted(&figures.topic));
     let described = match &figures.after {
@@ -175,7 +175,7 @@ mod tests {
         let member = MemberStatus { status: Some(status), ..MemberStatus::default() };
         Figures {
             topic: "orders".to_owned(),
-            group: ClusterStatusResponse {
+            broker_group: ClusterStatusResponse {
                 members: vec![member],
                 ..ClusterStatusResponse::default()
             },
@@ -203,15 +203,15 @@ mod tests {
             code,
             message: "no such topic".to_owned(),
         };
-        let in_silent_group = |it: &mut Figures| {
+        let in_silent_broker_group = |it: &mut Figures| {
             it.after = Described::Missing;
             it.routes[0].1 = Err(no_route(Code::HaNotAvailable));
         };
-        assert_eq!(after(in_silent_group), "raftmq doctor --endpoint ns:8081");
+        assert_eq!(after(in_silent_broker_group), "raftmq doctor --endpoint ns:8081");
         assert_eq!(after(|it| it.topic = "x|date".to_owned()), "raftmq topic describe 'x|date'");
         let unknown = || Described::Unknown("no answer".to_owned());
         assert_eq!(after(|it| it.after = unknown()), "raftmq cluster status");
-        assert_eq!(after(|it| it.group.members.clear()), "raftmq cluster status");
+        assert_eq!(after(|it| it.broker_group.members.clear()), "raftmq cluster status");
         let fast = || Described::Topic(described(700));
         assert_eq!(after(|it| it.after = fast()), "raftmq topic update orders --send-rate 200");
         let full = || {
@@ -235,14 +235,15 @@ mod tests {
 
     #[test]
     fn a_group_without_a_leader_matters_unless_the_topic_is_in_another_one() {
-        let is_in_one_group = |message_type: MessageType| {
+        let is_in_one_broker_group = |message_type: MessageType| {
             let message_types = vec![message_type.into()];
             let topic = Some(Topic { message_types, ..Topic::default() });
-            Described::Topic(DescribeTopicResponse { topic, ..described(0) }).is_in_one_group()
+            Described::Topic(DescribeTopicResponse { topic, ..described(0) })
+                .is_in_one_broker_group()
         };
-        assert!(is_in_one_group(MessageType::Fifo));
-        assert!(!is_in_one_group(MessageType::Normal));
-        assert!(!Described::Missing.is_in_one_group());
+        assert!(is_in_one_broker_group(MessageType::Fifo));
+        assert!(!is_in_one_broker_group(MessageType::Normal));
+        assert!(!Described::Missing.is_in_one_broker_group());
     }
 
     #[test]

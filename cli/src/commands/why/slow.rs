@@ -24,7 +24,7 @@ const UNAPPLIED: u64 = 1_000;
 /// A broker group, and how quickly it answers.
 #[derive(Debug, Default)]
 pub struct Figures {
-    pub group: ClusterStatusResponse,
+    pub broker_group: ClusterStatusResponse,
     /// How long the leader takes to answer from here; `None`: it cannot be reached.
     pub from_here: Option<Duration>,
     /// How long the leader takes to hear from a majority.
@@ -39,7 +39,7 @@ pub fn judge(figures: &Figures) -> Cause {
     };
     let majority = output::duration(figures.majority);
     let majority = format!("an answer of a majority takes the leader {majority}");
-    let disks = cluster::statuses(&figures.group).map(|status| {
+    let disks = cluster::statuses(&figures.broker_group).map(|status| {
         let NodeStatusResponse { node_id, role, disk_wait_ms, .. } = status;
         let unapplied = status.commit_index.saturating_sub(status.applied_index);
         format!("node {node_id} ({role}): waited {disk_wait_ms} ms for its disk, {unapplied} entries to apply")
@@ -48,20 +48,21 @@ pub fn judge(figures: &Figures) -> Cause {
 }
 
 fn find(figures: &Figures) -> (String, String) {
-    let Some(leader) = cluster::leader(&figures.group) else {
-        let cause = format!("sends wait: {}", cluster::without_leader(&figures.group));
+    let Some(leader) = cluster::leader(&figures.broker_group) else {
+        let cause = format!("sends wait: {}", cluster::without_leader(&figures.broker_group));
         return (cause, "raftmq cluster status".to_owned());
     };
     let leader_id = leader.node_id;
-    let followers = cluster::statuses(&figures.group).filter(|status| status.node_id != leader_id);
+    let followers =
+        cluster::statuses(&figures.broker_group).filter(|status| status.node_id != leader_id);
     let mut followers: Vec<_> = followers.filter(|status| status.membership == "voter").collect();
     followers.sort_by_key(|status| status.disk_wait_ms);
     let bench = |status: &NodeStatusResponse| {
         format!("raftmq bench disk --dir {}", names::quoted(&status.data_dir))
     };
     // Without the name, the group that answers first would do it.
-    let group = names::quoted(&figures.group.group);
-    let transfer = format!("raftmq cluster transfer-leader --broker-group {group}");
+    let broker_group = names::quoted(&figures.broker_group.group);
+    let transfer = format!("raftmq cluster transfer-leader --broker-group {broker_group}");
     if leader.disk_wait_ms >= DISK_WAIT_MS {
         let ms = leader.disk_wait_ms;
         let better = followers.first().filter(|follower| follower.disk_wait_ms * 2 < ms);
@@ -77,7 +78,7 @@ fn find(figures: &Figures) -> (String, String) {
         );
     }
     // Without the slowest of these there is no majority.
-    let needed = (figures.group.voter_count / 2) as usize;
+    let needed = (figures.broker_group.voter_count / 2) as usize;
     let needed = needed.checked_sub(1).and_then(|last| followers.get(last));
     if let Some(follower) = needed.filter(|follower| follower.disk_wait_ms >= DISK_WAIT_MS) {
         let (node_id, ms) = (follower.node_id, follower.disk_wait_ms);
@@ -144,7 +145,7 @@ mod tests {
             MemberStatus { node_id, status: Some(status), ..MemberStatus::default() }
         };
         Figures {
-            group: ClusterStatusResponse {
+            broker_group: ClusterStatusResponse {
                 group: "broker-b".to_owned(),
                 members: (1..).zip(disk_wait_ms).map(member).collect(),
                 voter_count: 3,
@@ -174,14 +175,14 @@ mod tests {
         assert_eq!(judge(&figures).next, "ping broker-1");
         figures.majority = Duration::from_millis(30);
         assert_eq!(judge(&figures).next, "ping broker-2");
-        figures.group.members[0].status.as_mut().unwrap().applied_index = 1_000;
+        figures.broker_group.members[0].status.as_mut().unwrap().applied_index = 1_000;
         assert_eq!(judge(&figures).next, "raftmq cluster transfer-leader --broker-group broker-b");
     }
 
     #[test]
     fn without_a_leader_sends_wait_for_one() {
         let mut figures = recorded([3, 4, 5]);
-        let member = &mut figures.group.members[0];
+        let member = &mut figures.broker_group.members[0];
         (member.status, member.unreachable) = (None, "timed out".to_owned());
         let found = judge(&figures);
         assert!(found.cause.contains("has no leader: node 1 does not answer"), "{found:?}");
