@@ -49,6 +49,7 @@ use crate::state::Granted;
 use crate::state::IndexEntry;
 use crate::state::Rejection;
 use crate::state::Topic;
+use crate::state::command;
 use crate::state::command::Command;
 
 /// Longest time between two looks of a waiting receive; arrivals wake it earlier.
@@ -274,7 +275,9 @@ async fn subscribe(
         // An earlier version would ignore it.
         from_first: is_younger && node.raft.feature_level() >= 1,
     });
-    match node.proposer.propose(&command).await? {
+    // The first one writes a cursor for each queue.
+    let queue_count = node.state.read().topics.get(&ids.1).map_or(1, |topic| topic.queues.len());
+    match node.proposer.propose_encoded(command::encode(&command).changing(queue_count)).await? {
         CommandReply::Rejected(rejection) => Err(rejection.into()),
         _ => Ok(()),
     }
