@@ -33,6 +33,7 @@ pub(crate) use self::offsets::GetOffset;
 pub(crate) use self::offsets::Position;
 pub(crate) use self::offsets::QueryOffset;
 pub(crate) use self::offsets::commit_pulled;
+pub(crate) use self::pull::NotePull;
 pub(crate) use self::pull::Pull;
 pub(crate) use self::pull::Pulled;
 pub(crate) use self::receive::Delivered;

@@ -2,9 +2,12 @@
 //!
 //! Nothing is handed out: a pull changes no state, any number of consumers may read the same messages,
 //! and only a commit moves a group's cursor. Broadcasting is built on this.
+//!
+//! A follower that has the messages reads them itself, and only tells the leader ([`NotePull`]).
 
 use std::time::Duration;
 
+use raftmq_raft_store::Leadership;
 use raftmq_raft_store::ProposeError;
 use raftmq_raft_store::state::StateStore;
 use serde::Deserialize;
@@ -37,9 +40,11 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(5);
 const SCANNED_MAX: usize = 2048;
 /// Bytes of messages after which an answer takes no more.
 const ANSWER_BYTES_MAX: usize = 2 << 20;
+/// Longest time for a follower to read messages. Its disk may be slower than that of the leader.
+const FOLLOWER_READS_WITHIN: Duration = Duration::from_secs(1);
 
 /// Reads messages from an offset on; waits when there are none.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Pull {
     pub(crate) topic: String,
     pub(crate) group: String,
@@ -64,6 +69,45 @@ pub(crate) struct Pulled {
     /// Where the queue begins and ends.
     pub(crate) min_offset: u64,
     pub(crate) max_offset: u64,
+}
+
+impl Pulled {
+    /// Bytes of each message.
+    fn sizes(&self) -> impl Iterator<Item = u64> {
+        self.messages.iter().map(|it| it.message.bytes().len() as u64)
+    }
+}
+
+/// Tells the leader what a follower has read for a pull. The answer says whether the consumer may have it: the follower
+/// may not know yet that the topic was made anew, or that the group has a limit.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct NotePull {
+    pull: Pull,
+    topic_id: u32,
+    sizes: Vec<u64>,
+}
+
+impl Call for NotePull {
+    const NAME: &'static str = "note-pull";
+    type Answer = bool;
+
+    fn shares_stream(&self) -> bool {
+        true
+    }
+
+    fn subject(&self) -> Subject<'_> {
+        self.pull.subject()
+    }
+
+    async fn carry_out(&self, node: &Node, caller: &Caller) -> Result<bool, Failure> {
+        let known = self.pull.unlimited(node).filter(|(_, it)| it.topic_id == self.topic_id);
+        let Some((group_id, found)) = known else { return Ok(false) };
+        if let Some(offset) = self.pull.commit.or_else(|| self.pull.beginning(node, caller)) {
+            offsets::commit_soon(node, group_id, &found, offset).await?;
+        }
+        super::count_out(node, (group_id, found.topic_id), false, self.sizes.iter().copied());
+        Ok(true)
+    }
 }
 
 impl Call for Pull {
@@ -123,8 +167,7 @@ impl Call for Pull {
             let pulled = pulled?;
             let now = Instant::now();
             if !pulled.messages.is_empty() || now >= until {
-                let bytes = pulled.messages.iter().map(|it| it.message.bytes().len() as u64);
-                super::count_out(node, (group_id, found.topic_id), false, bytes);
+                super::count_out(node, (group_id, found.topic_id), false, pulled.sizes());
                 return Ok(pulled);
             }
             caller.answer.hold(0);
@@ -175,6 +218,35 @@ impl Picked {
 }
 
 impl Pull {
+    /// The messages, if this node follows and has some, and what the leader has to allow before the consumer gets them.
+    pub(crate) async fn read_at_follower(
+        &self,
+        node: &Node,
+        caller: &Caller,
+    ) -> Option<(Pulled, NotePull)> {
+        let follows = matches!(*node.leadership.borrow(), Leadership::Remote { .. });
+        // Conditions take turns in the lanes of the leader, and an earlier version takes no notes.
+        if !follows || self.filter.needs_properties() || node.raft.feature_level() == 0 {
+            return None;
+        }
+        let (_, found) = self.unlimited(node)?;
+        if self.offset >= found.queue.max as i64 || !caller.answer.has_room() {
+            return None;
+        }
+        let read = self.read(node, caller, None, &found, self.offset, self.count);
+        let pulled = tokio::time::timeout(FOLLOWER_READS_WITHIN, read).await.ok()?.ok()?;
+        let sizes = Vec::from_iter(pulled.sizes());
+        let note = NotePull { pull: self.clone(), topic_id: found.topic_id, sizes };
+        (!note.sizes.is_empty()).then_some((pulled, note))
+    }
+
+    /// The id of the group and the queue, if both exist and the group may read as fast as it can.
+    fn unlimited(&self, node: &Node) -> Option<(u32, Found)> {
+        let group_id =
+            node.state.read().group(&self.group).filter(|it| it.receive_rate_max == 0)?.id;
+        Some((group_id, offsets::find_queue(node, &self.topic, self.queue_id).ok()?))
+    }
+
     /// Where the group begins if it has no offset in the queue. `GetOffset` has stored one already, unless the group begins
     /// at a time that only its members know. This one is stored before the first commit: a member that takes over the queue
     /// until then may begin at another time, and skip messages.
@@ -336,6 +408,25 @@ mod tests {
         let pulled = pulling.await;
         let begins_anew = matches!(pulled, Err(Failure::Refused(Refusal::OffsetOutside { .. })));
         assert!(begins_anew, "{pulled:?}");
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn what_a_follower_read_counts_unless_the_topic_was_made_anew() {
+        let (node, raft, _directory) = assemble_alone().await;
+        fill(&node, false, vec![NewMessage::default()]).await;
+        let known = Leadership::Remote { term: 1, node_id: 2, peer_address: String::new() };
+        let (_leaders, leadership) = tokio::sync::watch::channel(known);
+        let (follower, caller) = (Node { leadership, ..node.clone() }, Caller::for_test(&node));
+        let read =
+            async |offset| pull(offset, Duration::ZERO).read_at_follower(&follower, &caller).await;
+        assert!(read(1).await.is_none(), "only the leader knows that there is no more");
+        let (pulled, note) = read(0).await.unwrap();
+        assert_eq!((pulled.messages.len(), pulled.next_offset), (1, 1));
+        assert!(note.carry_out(&node, &caller).await.unwrap());
+        assert_eq!(node.traffic.given(), 1);
+        make_anew(&node, vec![NewMessage::default()]).await;
+        assert!(!note.carry_out(&node, &caller).await.unwrap());
         raft.shutdown().await;
     }
 

@@ -553,7 +553,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         let pulled = async {
             let caller = caller?;
             let pull = receive::pull(&request, &caller)?;
-            self.service.call(&caller, &pull).await
+            self.service.pull(&caller, &pull).await
         };
         let pulled: Result<Pulled, Refusal> = pulled.await;
         record("pull_message", started, pulled.as_ref().err());

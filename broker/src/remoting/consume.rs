@@ -144,7 +144,7 @@ pub(super) async fn pull(
             let frame = request.response(codes::PULL_RETRY_IMMEDIATELY);
             return Ok(with_offsets(frame, offset, offset, offset));
         }
-        pulled = session.service.call(&caller, &pull) => pulled,
+        pulled = session.service.pull(&caller, &pull) => pulled,
     };
     match pulled {
         Ok(pulled) => Ok(pulled_frame(session, request, &pull, pulled)),

@@ -38,6 +38,8 @@ use crate::call::Failure;
 use crate::call::Limit;
 use crate::call::Refusal;
 use crate::call::Subject;
+use crate::consume::Pull;
+use crate::consume::Pulled;
 use crate::log::proposer;
 use crate::node::Node;
 use crate::node::memory::too_many_answers;
@@ -87,6 +89,18 @@ impl Service {
         // Boxed, so that all that a call may wait for is no part of the type of each function that makes one: the compiler
         // would go through it again for each of them.
         Box::pin(self.check_and_bring(caller, call))
+    }
+
+    /// The same for a pull. The messages of a backlog do not travel from the leader to this node, which has them.
+    pub(crate) async fn pull(&self, caller: &Caller, pull: &Pull) -> Result<Pulled, Refusal> {
+        self.node.allow(&caller.access, pull.subject())?;
+        if let Some((pulled, note)) = Box::pin(pull.read_at_follower(&self.node, caller)).await
+            && self.call(caller, &note).await == Ok(true)
+        {
+            return Ok(pulled);
+        }
+        caller.answer.hold(0);
+        self.call(caller, pull).await
     }
 
     async fn check_and_bring<C: Call>(
@@ -280,7 +294,6 @@ mod tests {
 
     use super::*;
     use crate::broker::assemble_alone;
-    use crate::consume::Pull;
     use crate::consume::Receive;
     use crate::lanes::Filter;
     use crate::produce::Recall;

@@ -49,6 +49,7 @@ use crate::consume::GiveBack;
 use crate::consume::GiveUp;
 use crate::consume::Leave;
 use crate::consume::LockQueues;
+use crate::consume::NotePull;
 use crate::consume::Pull;
 use crate::consume::QueryOffset;
 use crate::consume::Receive;
@@ -355,6 +356,7 @@ async fn answer(node: &Node, request: wire::RelayedCall) -> Result<Answer, Statu
         ChangeInvisible::NAME => carry_out_as::<ChangeInvisible>(node, caller, &call).await,
         GiveUp::NAME => carry_out_as::<GiveUp>(node, caller, &call).await,
         Pull::NAME => carry_out_as::<Pull>(node, caller, &call).await,
+        NotePull::NAME => carry_out_as::<NotePull>(node, caller, &call).await,
         GetOffset::NAME => carry_out_as::<GetOffset>(node, caller, &call).await,
         CommitOffset::NAME => carry_out_as::<CommitOffset>(node, caller, &call).await,
         QueryOffset::NAME => carry_out_as::<QueryOffset>(node, caller, &call).await,
