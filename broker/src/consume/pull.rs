@@ -3,7 +3,7 @@
 //! Nothing is handed out: a pull changes no state, any number of consumers may read the same messages,
 //! and only a commit moves a group's cursor. Broadcasting is built on this.
 //!
-//! A follower that has the messages reads them itself, and only tells the leader ([`NotePull`]).
+//! A follower reads a backlog itself, and only tells the leader ([`NotePull`]).
 
 use std::time::Duration;
 
@@ -218,7 +218,8 @@ impl Picked {
 }
 
 impl Pull {
-    /// The messages, if this node follows and has some, and what the leader has to allow before the consumer gets them.
+    /// The messages, and what the leader has to allow before the consumer gets them. `None` unless this node follows and has
+    /// more than one answer takes: at the end of a queue the leader may have further ones.
     pub(crate) async fn read_at_follower(
         &self,
         node: &Node,
@@ -230,14 +231,14 @@ impl Pull {
             return None;
         }
         let (_, found) = self.unlimited(node)?;
-        if self.offset >= found.queue.max as i64 || !caller.answer.has_room() {
+        if self.offset >= found.queue.max as i64 - self.count as i64 || !caller.answer.has_room() {
             return None;
         }
         let read = self.read(node, caller, None, &found, self.offset, self.count);
         let pulled = tokio::time::timeout(FOLLOWER_READS_WITHIN, read).await.ok()?.ok()?;
         let sizes = Vec::from_iter(pulled.sizes());
         let note = NotePull { pull: self.clone(), topic_id: found.topic_id, sizes };
-        (!note.sizes.is_empty()).then_some((pulled, note))
+        (!note.sizes.is_empty() && pulled.next_offset < found.queue.max).then_some((pulled, note))
     }
 
     /// The id of the group and the queue, if both exist and the group may read as fast as it can.
@@ -414,7 +415,9 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn what_a_follower_read_counts_unless_the_topic_was_made_anew() {
         let (node, raft, _directory) = assemble_alone().await;
-        fill(&node, false, vec![NewMessage::default()]).await;
+        let message =
+            |id: u64| NewMessage { message_id: id.to_string().into(), ..Default::default() };
+        fill(&node, false, (0..33).map(message).collect()).await;
         let known = Leadership::Remote { term: 1, node_id: 2, peer_address: String::new() };
         let (_leaders, leadership) = tokio::sync::watch::channel(known);
         let (follower, caller) = (Node { leadership, ..node.clone() }, Caller::for_test(&node));
@@ -422,9 +425,9 @@ mod tests {
             async |offset| pull(offset, Duration::ZERO).read_at_follower(&follower, &caller).await;
         assert!(read(1).await.is_none(), "only the leader knows that there is no more");
         let (pulled, note) = read(0).await.unwrap();
-        assert_eq!((pulled.messages.len(), pulled.next_offset), (1, 1));
+        assert_eq!((pulled.messages.len(), pulled.next_offset), (32, 32));
         assert!(note.carry_out(&node, &caller).await.unwrap());
-        assert_eq!(node.traffic.given(), 1);
+        assert_eq!(node.traffic.given(), 32);
         make_anew(&node, vec![NewMessage::default()]).await;
         assert!(!note.carry_out(&node, &caller).await.unwrap());
         raft.shutdown().await;

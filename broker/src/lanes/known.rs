@@ -13,8 +13,8 @@ use raftmq_raft_store::state::StateStore;
 use super::filter::Filter;
 use super::select::SCANNED_MAX;
 use crate::state;
+use crate::state::Candidate;
 use crate::state::IndexEntry;
-use crate::state::Place;
 use crate::state::Receivable;
 
 /// What a choice lacks.
@@ -129,12 +129,12 @@ impl Known {
     pub(super) fn entry(
         &self,
         unread: &mut Vec<Unread>,
-        place: &Place,
+        candidate: &Candidate,
     ) -> Option<Option<IndexEntry>> {
-        let read = || self.entries.get(&place.position()).copied();
-        let found = place.entry.map(Some).or_else(read);
+        let read = || self.entries.get(&candidate.position()).copied();
+        let found = candidate.entry.map(Some).or_else(read);
         if found.is_none() {
-            unread.push(Unread::Entry(place.queue_id, place.offset));
+            unread.push(Unread::Entry(candidate.queue_id, candidate.offset));
         }
         found
     }
@@ -167,16 +167,18 @@ impl Known {
 
 /// New messages of a queue, in order; `read` is from [`Known::read_entries`]. One without an index entry is the last that can
 /// be chosen: it and those after it have to be read first.
-pub(super) fn new_places<'a>(
+pub(super) fn new_candidates<'a>(
     state: Receivable<'a>,
     queue_id: u32,
     new: Range<u64>,
     read: Option<&'a NewEntries>,
-) -> impl Iterator<Item = Place> {
+) -> impl Iterator<Item = Candidate> {
     let (known, until) = read.map_or((&[][..], new.start), |read| {
         let first = read.entries.partition_point(|(offset, _)| *offset < new.start);
         (&read.entries[first..], read.offsets.end)
     });
     let known = known.iter().map(move |(offset, entry)| ((queue_id, *offset), Some(*entry)));
-    state.places_with(known.chain((until..new.end).map(move |offset| ((queue_id, offset), None))))
+    state.candidates_with(
+        known.chain((until..new.end).map(move |offset| ((queue_id, offset), None))),
+    )
 }

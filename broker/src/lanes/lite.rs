@@ -23,16 +23,16 @@ use raftmq_proto::raftmq as wire;
 use tokio::sync::Notify;
 
 use super::known::Unread;
-use super::known::new_places;
+use super::known::new_candidates;
 use super::lane::Choice;
 use super::lane::Lane;
 use super::lane::submit;
 use super::select::Request;
 use super::select::Selection;
 use crate::log::proposer::Slot;
+use crate::state::Candidate;
 use crate::state::Consumption;
 use crate::state::Delivery;
-use crate::state::Place;
 use crate::state::Progress;
 use crate::state::Receivable;
 use crate::state::SharedState;
@@ -240,8 +240,8 @@ impl Members {
         selection: &mut Selection,
     ) {
         let mut positions = Vec::new();
-        for place in state.places(state.of_attempt(request.attempt_hash)) {
-            let Place { queue_id, offset, status, .. } = place;
+        for candidate in state.candidates(state.of_attempt(request.attempt_hash)) {
+            let Candidate { queue_id, offset, status, .. } = candidate;
             let first = state.of_queue(queue_id, Progress::commit_offset);
             let in_order =
                 first.is_some_and(|it| it == offset || positions.contains(&(queue_id, it)));
@@ -250,7 +250,7 @@ impl Members {
                 continue;
             }
             positions.push((queue_id, offset));
-            if let Some(entry) = request.known.entry(&mut selection.unread, &place).flatten() {
+            if let Some(entry) = request.known.entry(&mut selection.unread, &candidate).flatten() {
                 selection.add_reread(queue_id, offset, entry);
             }
         }
@@ -363,9 +363,10 @@ fn select_of(
     selection: &mut Selection,
 ) -> bool {
     let Part { queue_id, again, new } = part;
-    let places = state.places(again.iter().map(|offset| (queue_id, *offset)));
+    let candidates = state.candidates(again.iter().map(|offset| (queue_id, *offset)));
     // All of them are read at once.
-    let entries = Vec::from_iter(places.map(|it| request.known.entry(&mut selection.unread, &it)));
+    let entries =
+        Vec::from_iter(candidates.map(|it| request.known.entry(&mut selection.unread, &it)));
     if entries.iter().any(Option::is_none) {
         return false;
     }
@@ -384,7 +385,7 @@ fn select_of(
         ..Default::default()
     };
     let read = request.known.read_entries(queue_id, new.start, None);
-    for Place { offset, entry, .. } in new_places(state, queue_id, new.clone(), read) {
+    for Candidate { offset, entry, .. } in new_candidates(state, queue_id, new.clone(), read) {
         if entry.is_none() {
             selection.unread.push(Unread::New(queue_id, new.clone(), 0));
         }

@@ -25,10 +25,10 @@ use super::judge::Wanted;
 use super::known::Known;
 use super::known::NewEntries;
 use super::known::Unread;
-use super::known::new_places;
+use super::known::new_candidates;
+use crate::state::Candidate;
 use crate::state::Cursors;
 use crate::state::IndexEntry;
-use crate::state::Place;
 use crate::state::Progress;
 use crate::state::Receivable;
 use crate::state::SharedState;
@@ -178,10 +178,10 @@ impl View<'_> {
 
     /// Whether everything before it in its message group is consumed or selected. The previous one was selected only if it
     /// was its turn.
-    fn is_its_turn(&self, selection: &Selection, place: &Place) -> bool {
+    fn is_its_turn(&self, selection: &Selection, candidate: &Candidate) -> bool {
         let together = !self.request.one_per_message_group;
-        let is_selected = |offset| selection.entries.contains_key(&(place.queue_id, offset));
-        let previous = place.previous.filter(|_| self.request.fifo);
+        let is_selected = |offset| selection.entries.contains_key(&(candidate.queue_id, offset));
+        let previous = candidate.previous.filter(|_| self.request.fifo);
         previous.is_none_or(|previous| together && is_selected(previous))
     }
 }
@@ -390,17 +390,18 @@ impl Reservations {
         if !view.others.is_empty() {
             let queue_ids = self.queues(self.queues.len(), request).map(|id| id as u32);
             let due = state.due_of_filter(request.filter_hash, queue_ids, DUE_SCANNED_MAX);
-            for place in state.places(due) {
+            for candidate in state.candidates(due) {
                 if selection.is_full(request) || selection.is_full_of_unjudged(request) {
                     break;
                 }
-                own.insert(place.position());
-                self.select_due(view, &place, selection);
+                own.insert(candidate.position());
+                self.select_due(view, &candidate, selection);
             }
         }
         let due = state.due(self.first_due, DUE_SCANNED_MAX + 1);
-        let places = state.places(due.iter().map(|(_, queue_id, offset)| (*queue_id, *offset)));
-        for (at, place) in places.enumerate() {
+        let candidates =
+            state.candidates(due.iter().map(|(_, queue_id, offset)| (*queue_id, *offset)));
+        for (at, candidate) in candidates.enumerate() {
             if selection.is_full(request)
                 || at >= DUE_SCANNED_MAX
                 || selection.is_full_of_unjudged(request)
@@ -409,22 +410,24 @@ impl Reservations {
                 selection.first_due = Some(due[at]);
                 break;
             }
-            if !own.contains(&place.position()) {
-                self.select_due(view, &place, selection);
+            if !own.contains(&candidate.position()) {
+                self.select_due(view, &candidate, selection);
             }
         }
     }
 
     /// Selects a message whose time ran out, if it may go.
-    fn select_due(&self, view: &View<'_>, place: &Place, selection: &mut Selection) {
-        let Place { queue_id, offset, message_group_hash, .. } = *place;
-        if !self.may_go_again(view.request, place)
-            || !view.is_its_turn(selection, place)
+    fn select_due(&self, view: &View<'_>, candidate: &Candidate, selection: &mut Selection) {
+        let Candidate { queue_id, offset, message_group_hash, .. } = *candidate;
+        if !self.may_go_again(view.request, candidate)
+            || !view.is_its_turn(selection, candidate)
             || selection.entries.contains_key(&(queue_id, offset))
         {
             return;
         }
-        let Some(entry) = view.request.known.entry(&mut selection.unread, place) else { return };
+        let Some(entry) = view.request.known.entry(&mut selection.unread, candidate) else {
+            return;
+        };
         let Some(entry) = entry else {
             // In a compacted topic it was replaced.
             selection.queue(queue_id).dropped.push(offset);
@@ -442,12 +445,12 @@ impl Reservations {
     }
 
     /// Whether a message that was handed out before may be handed out now.
-    fn may_go_again(&self, request: &Request<'_>, place: &Place) -> bool {
-        place.status == Status::CameBack && !self.is_reserved(request, place)
+    fn may_go_again(&self, request: &Request<'_>, candidate: &Candidate) -> bool {
+        candidate.status == Status::CameBack && !self.is_reserved(request, candidate)
     }
 
-    fn is_reserved(&self, request: &Request<'_>, place: &Place) -> bool {
-        self.again.contains(&place.position()) || self.is_busy(request, place.queue_id)
+    fn is_reserved(&self, request: &Request<'_>, candidate: &Candidate) -> bool {
+        self.again.contains(&candidate.position()) || self.is_busy(request, candidate.queue_id)
     }
 
     /// What comes after a picked message in its message group, as far as it may go now.
@@ -477,20 +480,20 @@ impl Reservations {
         }
         let followers = followers.iter().chain(behind.into_iter().flatten()).take(request.count);
         let mut is_known = true;
-        for place in state.places(followers.map(|offset| (queue_id, *offset))) {
-            let was_out = matches!(place.status, Status::Out | Status::CameBack);
-            if (was_out && !self.may_go_again(request, &place)) || selection.is_full(request) {
+        for candidate in state.candidates(followers.map(|offset| (queue_id, *offset))) {
+            let was_out = matches!(candidate.status, Status::Out | Status::CameBack);
+            if (was_out && !self.may_go_again(request, &candidate)) || selection.is_full(request) {
                 break;
             }
-            let entry = request.known.entry(&mut selection.unread, &place);
+            let entry = request.known.entry(&mut selection.unread, &candidate);
             is_known &= entry.is_some();
             if !is_known {
                 // The others are read with it.
                 continue;
             }
             let Some(entry) = entry.flatten() else { break };
-            match view.wanted(selection, place.position(), &entry) {
-                Some(Wanted::Here) => selection.add_again(queue_id, place.offset, entry),
+            match view.wanted(selection, candidate.position(), &entry) {
+                Some(Wanted::Here) => selection.add_again(queue_id, candidate.offset, entry),
                 _ => break,
             }
         }
@@ -502,8 +505,8 @@ impl Reservations {
         let from = self.ready_from(view.request.filter);
         let (mut next, mut only_others) = (from, true);
         let ready = view.state.ready(from, SCANNED_MAX + 1);
-        let places = view.state.places(ready.iter().map(|(_, position)| *position));
-        for (at, place) in places.enumerate() {
+        let candidates = view.state.candidates(ready.iter().map(|(_, position)| *position));
+        for (at, candidate) in candidates.enumerate() {
             let (turn, (queue_id, offset)) = ready[at];
             if selection.is_full(view.request)
                 || at >= SCANNED_MAX
@@ -513,18 +516,18 @@ impl Reservations {
                 selection.unseen = next > from;
                 break;
             }
-            if place.status == Status::None {
+            if candidate.status == Status::None {
                 // It is stale: a reset left it in the index, perhaps with very many others.
                 if only_others {
                     next = turn + 1;
                 }
                 continue;
             }
-            let reserved = self.is_reserved(view.request, &place);
+            let reserved = self.is_reserved(view.request, &candidate);
             // With one filter whoever reserved it wants it.
             let entry = match reserved && view.others.is_empty() {
                 true => None,
-                false => view.request.known.entry(&mut selection.unread, &place),
+                false => view.request.known.entry(&mut selection.unread, &candidate),
             };
             let Some(entry) = entry else {
                 only_others = false;
@@ -605,8 +608,8 @@ impl Reservations {
         // In other queues messages may have been replaced or taken out since.
         let ahead = self.ahead.get(&id).filter(|_| queue.is_whole);
         let read = request.known.read_entries(id, from, ahead.map(|(ahead, _)| ahead));
-        for place in new_places(view.state, id, from..max, read) {
-            let Place { offset, entry, .. } = place;
+        for candidate in new_candidates(view.state, id, from..max, read) {
+            let Candidate { offset, entry, .. } = candidate;
             let is_enough = selection.is_full(request) || *scanned >= SCANNED_MAX || room.is_full();
             let Some(entry) = entry else {
                 if !is_waiting {
@@ -642,7 +645,7 @@ impl Reservations {
             }
             let message_group_hash = if request.fifo { entry.message_group_hash } else { 0 };
             let its_turn = !selection.blocked.contains(&(id, message_group_hash))
-                && view.is_its_turn(selection, &place);
+                && view.is_its_turn(selection, &candidate);
             if its_turn && wanted == Wanted::Here {
                 room.handed_out += 1;
                 room.own += 1;
@@ -680,11 +683,13 @@ impl Reservations {
 
 /// What went to the same attempt before, whose answer got lost.
 fn select_reread(view: &View<'_>, positions: Vec<(u32, u64)>, selection: &mut Selection) {
-    for place in view.state.places(positions).filter(|place| place.status != Status::None) {
+    for candidate in
+        view.state.candidates(positions).filter(|candidate| candidate.status != Status::None)
+    {
         // All of them are read at once, also those whose turn has not come.
-        let entry = view.request.known.entry(&mut selection.unread, &place);
-        if let Some(entry) = entry.flatten().filter(|_| view.is_its_turn(selection, &place)) {
-            selection.add_reread(place.queue_id, place.offset, entry);
+        let entry = view.request.known.entry(&mut selection.unread, &candidate);
+        if let Some(entry) = entry.flatten().filter(|_| view.is_its_turn(selection, &candidate)) {
+            selection.add_reread(candidate.queue_id, candidate.offset, entry);
         }
     }
 }

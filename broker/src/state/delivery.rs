@@ -26,7 +26,7 @@ pub(crate) enum Delivery {
 
 /// What happens to a message that is out when its time ends.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) enum Lease {
+pub(crate) enum OutState {
     /// It comes back, and its receipt ends.
     #[default]
     Timed,
@@ -41,7 +41,7 @@ pub(crate) enum Lease {
 /// A message that was handed out. The fields are described at [`wire::InflightRecord`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Out {
-    pub(crate) lease: Lease,
+    pub(crate) state: OutState,
     pub(crate) attempt: u32,
     pub(crate) visible_at_ms: u64,
     pub(crate) nonce: u64,
@@ -59,7 +59,7 @@ pub(crate) struct Out {
 #[derive(Debug)]
 pub(crate) struct Handover<'a> {
     command: &'a wire::Checkout,
-    lease: Lease,
+    state: OutState,
     nonce: u64,
     time_ms: u64,
 }
@@ -67,11 +67,11 @@ pub(crate) struct Handover<'a> {
 impl<'a> Handover<'a> {
     /// `nonce` names the deliveries that it makes; `time_ms` is that of the log.
     pub(crate) fn new(command: &'a wire::Checkout, nonce: u64, time_ms: u64) -> Self {
-        let lease = match command.renew_client_id.as_str() {
-            "" => Lease::Timed,
-            client_id => Lease::Owned(client_id.into()),
+        let state = match command.renew_client_id.as_str() {
+            "" => OutState::Timed,
+            client_id => OutState::Owned(client_id.into()),
         };
-        Self { command, lease, nonce, time_ms }
+        Self { command, state, nonce, time_ms }
     }
 
     /// Of the group and the topic.
@@ -82,7 +82,7 @@ impl<'a> Handover<'a> {
     /// The first delivery of a message.
     pub(crate) fn first(&self, message_group_hash: u64) -> Out {
         Out {
-            lease: self.lease.clone(),
+            state: self.state.clone(),
             attempt: 1,
             visible_at_ms: self.command.visible_at_ms,
             nonce: self.nonce,
@@ -101,8 +101,8 @@ impl<'a> Handover<'a> {
         match delivery {
             _ if !delivery.is_free(self.time_ms) => None,
             Delivery::HeldBack { .. } => Some(first),
-            Delivery::Out(last) => Some(match last.lease {
-                Lease::Suspended => Out { attempt: last.attempt, ..first },
+            Delivery::Out(last) => Some(match last.state {
+                OutState::Suspended => Out { attempt: last.attempt, ..first },
                 _ => Out { attempt: last.attempt + 1, ..first },
             }),
         }
@@ -121,15 +121,15 @@ impl<'a> Handover<'a> {
 impl Out {
     /// The client for which it is or was renewed.
     pub(crate) fn client_id(&self) -> Option<&Arc<str>> {
-        match &self.lease {
-            Lease::Owned(client_id) | Lease::Abandoned(client_id) => Some(client_id),
-            Lease::Timed | Lease::Suspended => None,
+        match &self.state {
+            OutState::Owned(client_id) | OutState::Abandoned(client_id) => Some(client_id),
+            OutState::Timed | OutState::Suspended => None,
         }
     }
 
     /// Whether it is kept for its client.
     pub(crate) fn is_owned(&self) -> bool {
-        matches!(self.lease, Lease::Owned(_))
+        matches!(self.state, OutState::Owned(_))
     }
 
     /// Whether a delivery that is kept for its client was renewed: a leader knew that it had arrived.
@@ -139,7 +139,7 @@ impl Out {
 
     /// The attempts that count: a delivery that was suspended is never the last one.
     pub(super) fn counted_attempts(&self) -> u32 {
-        if self.lease == Lease::Suspended { 0 } else { self.attempt }
+        if self.state == OutState::Suspended { 0 } else { self.attempt }
     }
 
     /// Whether its time has run out, and another delivery is to follow.
@@ -194,10 +194,10 @@ impl Delivery {
     /// Whether the receipt with this nonce is good: the message may be acknowledged with it.
     pub(crate) fn is_current(&self, nonce: u64, time_ms: u64) -> bool {
         // Held back again after a reset: no receipt is good.
-        self.out().filter(|out| out.nonce == nonce).is_some_and(|out| match out.lease {
+        self.out().filter(|out| out.nonce == nonce).is_some_and(|out| match out.state {
             // Its client was told when the time ends.
-            Lease::Timed | Lease::Suspended => out.visible_at_ms > time_ms,
-            Lease::Owned(_) | Lease::Abandoned(_) => true,
+            OutState::Timed | OutState::Suspended => out.visible_at_ms > time_ms,
+            OutState::Owned(_) | OutState::Abandoned(_) => true,
         })
     }
 
@@ -227,13 +227,13 @@ impl Delivery {
         };
         is_current.then_some(Out {
             // It gets the time that it asked for: no more renewal.
-            lease: if command.suspended { Lease::Suspended } else { Lease::Timed },
+            state: if command.suspended { OutState::Suspended } else { OutState::Timed },
             visible_at_ms: command.visible_at_ms,
             nonce: if again { out.nonce } else { nonce },
             // The answer with the message arrived.
             attempt_hash: 0,
             changed_from,
-            was_abandoned: out.was_abandoned || matches!(out.lease, Lease::Abandoned(_)),
+            was_abandoned: out.was_abandoned || matches!(out.state, OutState::Abandoned(_)),
             ..*out
         })
     }
@@ -244,15 +244,15 @@ impl Delivery {
         let out = self.out().filter(|out| out.nonce == nonce)?;
         let client_id = out.client_id()?.clone();
         Some(match visible_at_ms {
-            Some(visible_at_ms) => Out { lease: Lease::Owned(client_id), visible_at_ms, ..*out },
-            None => Out { lease: Lease::Abandoned(client_id), ..*out },
+            Some(visible_at_ms) => Out { state: OutState::Owned(client_id), visible_at_ms, ..*out },
+            None => Out { state: OutState::Abandoned(client_id), ..*out },
         })
     }
 
     /// Its client has left.
     pub(crate) fn release(&self, command: &wire::ReleaseClient) -> Option<Out> {
         let (out, client_id) = (self.out()?, self.client_id()?);
-        let released = Out { lease: Lease::Timed, visible_at_ms: command.visible_at_ms, ..*out };
+        let released = Out { state: OutState::Timed, visible_at_ms: command.visible_at_ms, ..*out };
         (**client_id == command.client_id).then_some(released)
     }
 
@@ -271,8 +271,8 @@ impl Delivery {
             message_group_hash,
             attempt_hash: out.attempt_hash,
             changed_from: out.changed_from,
-            suspended: out.lease == Lease::Suspended,
-            abandoned: out.was_abandoned || matches!(out.lease, Lease::Abandoned(_)),
+            suspended: out.state == OutState::Suspended,
+            abandoned: out.was_abandoned || matches!(out.state, OutState::Abandoned(_)),
             filter_hash: out.filter_hash,
         }
     }
@@ -289,14 +289,14 @@ impl From<wire::InflightRecord> for Delivery {
         if record.attempt == 0 {
             return Self::HeldBack { message_group_hash: record.message_group_hash };
         }
-        let lease = match record.renew_client_id.as_str() {
-            "" if record.suspended => Lease::Suspended,
-            "" => Lease::Timed,
-            client_id if record.abandoned => Lease::Abandoned(client_id.into()),
-            client_id => Lease::Owned(client_id.into()),
+        let state = match record.renew_client_id.as_str() {
+            "" if record.suspended => OutState::Suspended,
+            "" => OutState::Timed,
+            client_id if record.abandoned => OutState::Abandoned(client_id.into()),
+            client_id => OutState::Owned(client_id.into()),
         };
         Self::from(Out {
-            lease,
+            state,
             attempt: record.attempt,
             visible_at_ms: record.visible_at_ms,
             nonce: record.nonce,

@@ -2,7 +2,7 @@
 //! state.
 //!
 //! Each copy is of its own moment. A position is a queue id and an offset; what is known of the message there is a
-//! [`Place`].
+//! [`Candidate`].
 //!
 //! Not here: choosing (`lanes`).
 
@@ -16,8 +16,8 @@ use super::IndexEntry;
 use super::Progress;
 use super::SharedState;
 
-/// Most places that are copied at once.
-const PLACES_MAX: usize = 256;
+/// Most candidates that are copied at once.
+const CANDIDATES_MAX: usize = 256;
 
 /// Makes the copies for one receive.
 #[derive(Clone, Copy)]
@@ -55,7 +55,7 @@ pub(crate) struct Cursor {
 
 /// A message in a queue, as the group has it.
 #[derive(Clone, Copy)]
-pub(crate) struct Place {
+pub(crate) struct Candidate {
     pub(crate) queue_id: u32,
     pub(crate) offset: u64,
     pub(crate) status: Status,
@@ -89,7 +89,7 @@ impl Status {
     }
 }
 
-impl Place {
+impl Candidate {
     pub(crate) fn position(&self) -> (u32, u64) {
         (self.queue_id, self.offset)
     }
@@ -175,35 +175,35 @@ impl Receivable<'_> {
         })?
     }
 
-    /// One place for each position. They are copied when they are needed: at first as many as the receive takes.
-    pub(crate) fn places(
+    /// One candidate for each position. They are copied when they are needed: at first as many as the receive takes.
+    pub(crate) fn candidates(
         self,
         positions: impl IntoIterator<Item = (u32, u64)>,
-    ) -> impl Iterator<Item = Place> {
-        self.places_with(positions.into_iter().map(|position| (position, None)))
+    ) -> impl Iterator<Item = Candidate> {
+        self.candidates_with(positions.into_iter().map(|position| (position, None)))
     }
 
     /// The same where some index entries were read.
-    pub(crate) fn places_with(
+    pub(crate) fn candidates_with(
         self,
         positions: impl Iterator<Item = ((u32, u64), Option<IndexEntry>)>,
-    ) -> impl Iterator<Item = Place> {
+    ) -> impl Iterator<Item = Candidate> {
         let mut positions = positions.peekable();
-        let counts = iter::successors(Some(self.count + 1), |it| Some(PLACES_MAX.min(2 * it)));
+        let counts = iter::successors(Some(self.count + 1), |it| Some(CANDIDATES_MAX.min(2 * it)));
         let parts = counts.map_while(move |count| {
             positions.peek()?;
-            Some(self.copy_places(positions.by_ref().take(count)))
+            Some(self.copy_candidates(positions.by_ref().take(count)))
         });
         parts.flatten()
     }
 
-    fn copy_places(
+    fn copy_candidates(
         self,
         positions: impl Iterator<Item = ((u32, u64), Option<IndexEntry>)>,
-    ) -> Vec<Place> {
+    ) -> Vec<Candidate> {
         let state = self.state.read();
         let (topic, own) = (state.topics.get(&self.ids.1), state.consumptions.get(&self.ids));
-        let places = positions.map(|((queue_id, offset), read)| {
+        let candidates = positions.map(|((queue_id, offset), read)| {
             let progress = own.and_then(|own| own.progress(queue_id));
             let delivery = progress.and_then(|it| it.inflight.get(&offset));
             let entry = read.or_else(|| state.recent.get(topic?, queue_id, offset));
@@ -211,7 +211,7 @@ impl Receivable<'_> {
             let hash = own_hash.or(entry.map(|it| it.message_group_hash)).unwrap_or(0);
             let before = progress.map(|it| it.before_in_message_group(hash, offset));
             let status = delivery.map(|it| Status::of(it, self.now_ms, self.max_attempts));
-            Place {
+            Candidate {
                 queue_id,
                 offset,
                 status: status.unwrap_or(Status::None),
@@ -220,7 +220,7 @@ impl Receivable<'_> {
                 entry,
             }
         });
-        places.collect()
+        candidates.collect()
     }
 
     /// What `copy` makes of the consumption; nothing if that is gone.
