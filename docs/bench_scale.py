@@ -98,8 +98,10 @@ def measure(rows):
             processes[-1].kill()
         # A broker with 100,000 topics or groups creates no more by itself.
         subprocess.run([RAFTMQ, "topic", "create", "scale", f"--admin=127.0.0.1:{BESIDE + 2}"], check=True, stdout=sys.stderr)
+        # The clients restart within one turn, which is then 10 s.
+        turns = ["--seconds=4.75", "--rounds=3"] if rows == "restarts" and not OPTIONS else []
         measured = bench(
-            "scale", *rows.split(), *OPTIONS, f"--alone=127.0.0.1:{ALONE}", f"--pid={processes[0].pid}",
+            "scale", *rows.split(), *turns, *OPTIONS, f"--alone=127.0.0.1:{ALONE}", f"--pid={processes[0].pid}",
             f"--admin=127.0.0.1:{BESIDE + 2}", f"--http=127.0.0.1:{BESIDE + 3}",
         )
         yield from measured
