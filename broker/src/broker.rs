@@ -270,6 +270,7 @@ pub(crate) async fn assemble(
         lanes,
         pulls,
         commits: Arc::default(),
+        read_slowly_at: Arc::default(),
         rates: Arc::new(Rates::default()),
         traffic: Arc::default(),
         counters: Arc::default(),

@@ -47,6 +47,8 @@ pub(crate) async fn reset(
         };
         let targets = queues.iter().map(target).collect();
         let reset = wire::SetOffsets { group_id, topic_id, queues: targets };
+        // What pulls have said until now would come after it.
+        node.commits.take((group_id, topic_id));
         change(node, &Command::SetOffsets(reset)).await?;
         tell_members(node, &request, &queues).await;
     }

@@ -227,10 +227,13 @@ async fn process_due(node: &Node, term: u64, next: &mut NextLooks) -> bool {
     }
     node.lanes.wake_lite(&node.state, &due.wake_lite);
     // Their renewal tells later leaders that they arrived.
-    due.renew.extend(node.lanes.take_arrived(&node.state, ARRIVED_FOR, ARRIVED_MAX));
+    let arrived = node.lanes.take_arrived(&node.state, ARRIVED_FOR, ARRIVED_MAX);
+    let has_more_arrived = arrived.len() >= ARRIVED_MAX;
+    due.renew.extend(arrived);
     // What is not renewed now is looked at again.
     let is_done = renew(node, &due.renew, now_ms + RENEWAL_MS, &due.abandoned).await;
-    let mut more = is_done && (due.renew.len() >= DUE_MAX || due.abandoned.len() >= DUE_MAX);
+    let is_full = has_more_arrived || due.renew.len().max(due.abandoned.len()) >= DUE_MAX;
+    let mut more = is_done && is_full;
     // Each entry that is applied frees some of what was forgotten: one is written even when it renews nothing.
     if node.state.read().has_forgotten() {
         more |= node.proposer.propose(&Command::Renew(wire::Renew::default())).await.is_ok();

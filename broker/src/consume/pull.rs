@@ -27,6 +27,7 @@ use crate::call::Refusal;
 use crate::call::Subject;
 use crate::lanes::Filter;
 use crate::lanes::Lane;
+use crate::lanes::is_quick;
 use crate::lanes::judge_all;
 use crate::node::Node;
 use crate::state;
@@ -40,8 +41,9 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(5);
 const SCANNED_MAX: usize = 2048;
 /// Bytes of messages after which an answer takes no more.
 const ANSWER_BYTES_MAX: usize = 2 << 20;
-/// Longest time for a follower to read messages. Its disk may be slower than that of the leader.
-const FOLLOWER_READS_WITHIN: Duration = Duration::from_secs(1);
+/// Longest time for a follower to read messages. If its disk is slower, it leaves all pulls to the leader for a while.
+const FOLLOWER_READS_WITHIN: Duration = Duration::from_millis(200);
+const LEADER_READS_FOR: Duration = Duration::from_secs(30);
 
 /// Reads messages from an offset on; waits when there are none.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -57,6 +59,10 @@ pub(crate) struct Pull {
     pub(crate) wait: Duration,
     /// How far the group is in this queue, if the consumer says so with its pull.
     pub(crate) commit: Option<u64>,
+    /// Log index that the node had applied when the consumer said so. A pull is repeated at the next leader, and must not
+    /// undo a reset that came meanwhile.
+    #[serde(default)]
+    pub(crate) commit_at: Option<u64>,
 }
 
 /// What a pull found.
@@ -102,7 +108,7 @@ impl Call for NotePull {
     async fn carry_out(&self, node: &Node, caller: &Caller) -> Result<bool, Failure> {
         let known = self.pull.unlimited(node).filter(|(_, it)| it.topic_id == self.topic_id);
         let Some((group_id, found)) = known else { return Ok(false) };
-        if let Some(offset) = self.pull.commit.or_else(|| self.pull.beginning(node, caller)) {
+        if let Some(offset) = self.pull.committed(node, caller) {
             offsets::commit_soon(node, group_id, &found, offset).await?;
         }
         super::count_out(node, (group_id, found.topic_id), false, self.sizes.iter().copied());
@@ -133,7 +139,7 @@ impl Call for Pull {
     async fn carry_out(&self, node: &Node, caller: &Caller) -> Result<Pulled, Failure> {
         let term = node.leading_term().ok_or(ProposeError::NotLeader)?;
         let until = Instant::now() + waiting_time(caller, self.wait);
-        let mut commit = self.commit.or_else(|| self.beginning(node, caller));
+        let mut commit = self.committed(node, caller);
         let (mut offset, mut topic_id) = (self.offset, None);
         loop {
             if node.state.read().topic(&self.topic).is_some_and(Topic::is_lite) {
@@ -230,14 +236,23 @@ impl Pull {
         if !follows || self.filter.needs_properties() || node.raft.feature_level() == 0 {
             return None;
         }
+        if node.read_slowly_at.lock().is_some_and(|at| at.elapsed() < LEADER_READS_FOR) {
+            return None;
+        }
         let (_, found) = self.unlimited(node)?;
         if self.offset >= found.queue.max as i64 - self.count as i64 || !caller.answer.has_room() {
             return None;
         }
         let read = self.read(node, caller, None, &found, self.offset, self.count);
-        let pulled = tokio::time::timeout(FOLLOWER_READS_WITHIN, read).await.ok()?.ok()?;
+        let Ok(pulled) = tokio::time::timeout(FOLLOWER_READS_WITHIN, read).await else {
+            *node.read_slowly_at.lock() = Some(Instant::now());
+            return None;
+        };
+        let pulled = pulled.ok()?;
         let sizes = Vec::from_iter(pulled.sizes());
-        let note = NotePull { pull: self.clone(), topic_id: found.topic_id, sizes };
+        // Without its filter it is small, and the memory of the answer stays counted while it is relayed.
+        let pull = Self { filter: Filter::All, ..self.clone() };
+        let note = NotePull { pull, topic_id: found.topic_id, sizes };
         (!note.sizes.is_empty() && pulled.next_offset < found.queue.max).then_some((pulled, note))
     }
 
@@ -248,17 +263,20 @@ impl Pull {
         Some((group_id, offsets::find_queue(node, &self.topic, self.queue_id).ok()?))
     }
 
-    /// Where the group begins if it has no offset in the queue. `GetOffset` has stored one already, unless the group begins
-    /// at a time that only its members know. This one is stored before the first commit: a member that takes over the queue
-    /// until then may begin at another time, and skip messages.
-    fn beginning(&self, node: &Node, caller: &Caller) -> Option<u64> {
-        let has_offset = {
+    /// What it commits: what the consumer says, or where the group begins if it has no offset in the queue. `GetOffset` has
+    /// stored one already, unless the group begins at a time that only its members know. This one is stored before the first
+    /// commit: a member that takes over the queue until then may begin at another time, and skip messages.
+    fn committed(&self, node: &Node, caller: &Caller) -> Option<u64> {
+        let reset_at = {
             let state = node.state.read();
-            let ids = (state.group(&self.group)?.id, state.topic(&self.topic)?.record.id);
-            let consumption = state.consumptions.get(&ids);
-            consumption.is_some_and(|it| it.progress(self.queue_id as u32).is_some())
+            let ids = state.group(&self.group).zip(state.topic(&self.topic));
+            let own = ids.and_then(|(group, it)| state.consumptions.get(&(group.id, it.record.id)));
+            own.filter(|it| it.progress(self.queue_id as u32).is_some()).map(|it| it.reset_at)
         };
-        if has_offset || node.clients.start(&caller.client_id, &self.group).is_none() {
+        if self.commit.is_some() {
+            return self.commit.filter(|_| self.commit_at.is_none() || self.commit_at >= reset_at);
+        }
+        if reset_at.is_some() || node.clients.start(&caller.client_id, &self.group).is_none() {
             return None;
         }
         u64::try_from(self.offset).ok()
@@ -317,10 +335,11 @@ impl Pull {
             next_offset = from;
         }
         let read = node.read_all(entries.iter().map(|(_, entry)| entry)).await;
+        let is_quick = is_quick([&self.filter], read.iter().flatten());
         let read = entries.iter().map(|(_, entry)| entry.dead_letter).zip(read).collect();
         let turn = match judging.filter(|_| !entries.is_empty()) {
-            Some(lane) => node.lanes.turn_to_judge(lane, None).await,
-            None => None,
+            Some(lane) => node.lanes.turn_to_judge(lane, None, is_quick).await,
+            None => Vec::new(),
         };
         let judged = judge_all(&self.filter, read, turn).await;
         if let Some((offset, _)) = entries.get(judged.len()) {
@@ -377,6 +396,7 @@ mod tests {
             count: 32,
             wait,
             commit: None,
+            commit_at: None,
         }
     }
 
@@ -489,6 +509,10 @@ mod tests {
         node.proposer.propose(&Command::SetOffsets(reset)).await.unwrap();
         commit_pulled(&node).await;
         assert_eq!(stored(), 2);
+        let before_reset = Pull { commit: Some(7), commit_at: Some(1), ..pull(9, Duration::ZERO) };
+        before_reset.carry_out(&node, &caller).await.unwrap();
+        commit_pulled(&node).await;
+        assert_eq!(stored(), 2, "a pull was repeated");
         raft.shutdown().await;
     }
 

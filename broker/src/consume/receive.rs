@@ -40,6 +40,7 @@ use crate::lanes::PendingCheckout;
 use crate::lanes::Request;
 use crate::lanes::Unjudged;
 use crate::lanes::Unread;
+use crate::lanes::is_quick;
 use crate::log::Record;
 use crate::log::clock;
 use crate::node::Node;
@@ -432,8 +433,10 @@ impl Taker<'_> {
             false => self.lane.judging.clone().acquire_owned().await.ok(),
         };
         let read = self.node.read_all(unjudged.entries.iter().map(|(_, entry)| entry)).await;
-        let turn = lanes.turn_to_judge(self.lane, of_lane).await;
         let messages: Vec<_> = read.into_iter().map(Result::ok).collect();
+        let filters = unjudged.others.iter().chain([&self.receive.filter]);
+        let is_quick = is_quick(filters, messages.iter().flatten());
+        let turn = lanes.turn_to_judge(self.lane, of_lane, is_quick).await;
         let (filter, mut own) = (self.receive.filter.clone(), std::mem::take(judged));
         let judging = raftmq_env::task::spawn_blocking(move || {
             let _turn = turn;

@@ -70,6 +70,7 @@ pub(super) fn pull(request: &v2::PullMessageRequest, caller: &Caller) -> Result<
         count: request.batch_size.clamp(1, MESSAGES_MAX) as usize,
         wait: wait.unwrap_or_default().min(POLLING_MAX),
         commit: None,
+        commit_at: None,
     })
 }
 

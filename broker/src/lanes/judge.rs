@@ -16,15 +16,29 @@ pub(super) const JUDGED_MAX: usize = 256;
 pub(super) const JUDGED_BYTES_MAX: u64 = 4 << 20;
 /// How long one round takes. A condition may take milliseconds for one message.
 const JUDGING_MAX: Duration = Duration::from_millis(50);
-/// Receives that judge at the same time: some conditions take long, and one processor is to be left for others.
+/// Receives that judge at the same time, unless it is quick: some conditions take long, and one processor is to be left for others.
 pub(super) const JUDGES_MAX: usize = 1;
+/// Bytes of conditions times bytes of messages that take about a millisecond at the most.
+const QUICK_MAX: usize = 100_000_000;
+/// What a condition takes for a message without properties, in such bytes.
+const MESSAGE_BYTES: usize = 512;
+
+/// Whether it takes little time to judge these messages with these filters.
+pub(crate) fn is_quick<'a>(
+    filters: impl IntoIterator<Item = &'a Filter>,
+    messages: impl Iterator<Item = &'a Record>,
+) -> bool {
+    let conditions: usize = filters.into_iter().map(Filter::condition_bytes).sum();
+    let properties = |it: &Record| MESSAGE_BYTES + it.bytes().len().saturating_sub(it.body.len());
+    conditions.saturating_mul(messages.map(properties).sum()) <= QUICK_MAX
+}
 
 /// Whether a filter wants each message, in their order; told of fewer when that takes long. `true` stands for a dead
 /// letter. What could not be read is wanted. `turn`: see [`super::Lanes::turn_to_judge`].
 pub(crate) async fn judge_all<E: Send + 'static>(
     filter: &Filter,
     messages: Vec<(bool, Result<Record, E>)>,
-    turn: Option<[OwnedSemaphorePermit; 2]>,
+    turn: Vec<OwnedSemaphorePermit>,
 ) -> Vec<(bool, Result<Record, E>)> {
     let needs_properties = filter.needs_properties();
     let filter = filter.clone();
@@ -63,7 +77,7 @@ pub(crate) struct Judged {
 /// Messages that are to be judged before more can be chosen, for these other filters.
 pub(crate) struct Unjudged {
     pub(crate) entries: Vec<((u32, u64), IndexEntry)>,
-    pub(super) others: Vec<Filter>,
+    pub(crate) others: Vec<Filter>,
 }
 
 impl Judged {

@@ -150,20 +150,25 @@ impl Lanes {
     }
 
     /// Waits until a receive or pull of this lane may look at properties of messages. Of each lane one waits with those of
-    /// the others, so that a consumer group with very many of them does not delay others. `of_lane`: the permit of
+    /// the others, so that a consumer group with very many of them does not delay others; what is quick waits for no other lane.
+    /// `of_lane`: the permit of
     /// [`Lane::judging`], if the caller has it already. The work itself has to hold the result, since it goes on after the
     /// client has gone.
     pub(crate) async fn turn_to_judge(
         &self,
         lane: &Lane,
         of_lane: Option<OwnedSemaphorePermit>,
-    ) -> Option<[OwnedSemaphorePermit; 2]> {
+        is_quick: bool,
+    ) -> Vec<OwnedSemaphorePermit> {
         // An error means that the semaphore was closed, which nobody does.
-        let of_lane = match of_lane {
-            Some(turn) => turn,
-            None => lane.judging.clone().acquire_owned().await.ok()?,
-        };
-        Some([self.judging.clone().acquire_owned().await.ok()?, of_lane])
+        let mut turns = Vec::from_iter(of_lane);
+        if turns.is_empty() {
+            turns.extend(lane.judging.clone().acquire_owned().await);
+        }
+        if !is_quick {
+            turns.extend(self.judging.clone().acquire_owned().await);
+        }
+        turns
     }
 
     /// Keeps what a receive read of new messages for the next ones of its lane: as long as there is room.
@@ -261,8 +266,15 @@ impl Lanes {
             let topic_id = of_one[0].0;
             let lanes = self.lanes.lock().by_topic.get(&topic_id).cloned().unwrap_or_default();
             for (group_id, lane) in lanes {
-                for (_, queue_id) in of_one {
-                    lane.lite.arrived(state, (group_id, topic_id), *queue_id);
+                let ids = (group_id, topic_id);
+                // Of very many groups, few subscribe to each.
+                let subscribed = state.read().consumptions.get(&ids).map(|own| {
+                    let has =
+                        |(_, queue_id): &&(u32, u32)| own.lite.subscriber_count(*queue_id) > 0;
+                    Vec::from_iter(of_one.iter().filter(has))
+                });
+                for (_, queue_id) in subscribed.unwrap_or_default() {
+                    lane.lite.arrived(state, ids, *queue_id);
                 }
             }
         }
@@ -779,12 +791,14 @@ mod tests {
     async fn a_group_with_many_messages_to_judge_holds_up_no_other() {
         let lanes = Lanes::default();
         let (busy, other) = (lanes.lane(1, (1, 1)), lanes.lane(1, (2, 1)));
-        let judging = lanes.turn_to_judge(&busy, None).await;
+        let judging = lanes.turn_to_judge(&busy, None, false).await;
         let mut waiting =
-            Vec::from_iter((0..3).map(|_| Box::pin(lanes.turn_to_judge(&busy, None))));
+            Vec::from_iter((0..3).map(|_| Box::pin(lanes.turn_to_judge(&busy, None, false))));
         assert!(waiting.iter_mut().all(|turn| turn.as_mut().now_or_never().is_none()));
-        let mut neighbour = Box::pin(lanes.turn_to_judge(&other, None));
+        let mut neighbour = Box::pin(lanes.turn_to_judge(&other, None, false));
         assert!(neighbour.as_mut().now_or_never().is_none());
+        let third = lanes.lane(1, (3, 1));
+        assert!(lanes.turn_to_judge(&third, None, true).now_or_never().is_some());
         drop(judging);
         assert!(neighbour.as_mut().now_or_never().is_some());
     }

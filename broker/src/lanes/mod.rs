@@ -12,6 +12,7 @@ mod select;
 pub(crate) use self::filter::Filter;
 pub(crate) use self::judge::Judged;
 pub(crate) use self::judge::Unjudged;
+pub(crate) use self::judge::is_quick;
 pub(crate) use self::judge::judge_all;
 pub(crate) use self::known::Known;
 pub(crate) use self::known::Unread;

@@ -250,6 +250,13 @@ impl Selection {
         self.unjudged.len() >= count || self.unjudged_bytes >= JUDGED_BYTES_MAX
     }
 
+    /// Whether to look no further: no more is to be noted for reading than was asked for, and then as much as before.
+    fn is_enough(&self, request: &Request<'_>) -> bool {
+        self.is_full(request)
+            || self.is_full_of_unjudged(request)
+            || self.unread.len() > request.count.max(request.known.count())
+    }
+
     /// Whether something has to be read first. It comes before what was selected after it: newer messages, which are in
     /// memory, would otherwise hold it up for as long as there are enough of them.
     pub(super) fn lacks_unread(&self) -> bool {
@@ -391,7 +398,7 @@ impl Reservations {
             let queue_ids = self.queues(self.queues.len(), request).map(|id| id as u32);
             let due = state.due_of_filter(request.filter_hash, queue_ids, DUE_SCANNED_MAX);
             for candidate in state.candidates(due) {
-                if selection.is_full(request) || selection.is_full_of_unjudged(request) {
+                if selection.is_enough(request) {
                     break;
                 }
                 own.insert(candidate.position());
@@ -402,10 +409,7 @@ impl Reservations {
         let candidates =
             state.candidates(due.iter().map(|(_, queue_id, offset)| (*queue_id, *offset)));
         for (at, candidate) in candidates.enumerate() {
-            if selection.is_full(request)
-                || at >= DUE_SCANNED_MAX
-                || selection.is_full_of_unjudged(request)
-            {
+            if selection.is_enough(request) || at >= DUE_SCANNED_MAX {
                 selection.more = true;
                 selection.first_due = Some(due[at]);
                 break;
@@ -508,10 +512,7 @@ impl Reservations {
         let candidates = view.state.candidates(ready.iter().map(|(_, position)| *position));
         for (at, candidate) in candidates.enumerate() {
             let (turn, (queue_id, offset)) = ready[at];
-            if selection.is_full(view.request)
-                || at >= SCANNED_MAX
-                || selection.is_full_of_unjudged(view.request)
-            {
+            if selection.is_enough(view.request) || at >= SCANNED_MAX {
                 selection.more = true;
                 selection.unseen = next > from;
                 break;

@@ -45,7 +45,7 @@ const ENTRIES_UNDER_WAY: usize = 3;
 const QUEUE_LENGTH: usize = 65_536;
 /// Bytes of these commands, but for those that are submitted to a [`Slot`] and small.
 const QUEUE_BYTES_MAX: usize = 32 << 20;
-/// Cost from which on a command is a large one, and so is an entry.
+/// Cost from which on a command is a large one. An entry is large with as many bytes, or when it is half full of changes.
 const LARGE_BYTES: usize = 64 << 10;
 /// How much each client may have in the log before what waits for no turn.
 const TURN_BYTES: u64 = 16 << 10;
@@ -378,7 +378,9 @@ impl Waiting {
         }
         self.is_behind = changes >= ENTRY_CHANGES_MAX || bytes >= ENTRY_BYTES_MAX;
         self.is_shared = batch.len() > 1;
-        self.under_way_max = if bytes < LARGE_BYTES { 1 } else { ENTRIES_UNDER_WAY };
+        let size: usize = batch.iter().map(|proposal| proposal.command.size()).sum();
+        let is_large = size >= LARGE_BYTES || changes >= ENTRY_CHANGES_MAX / 2;
+        self.under_way_max = if is_large { ENTRIES_UNDER_WAY } else { 1 };
         batch
     }
 }
@@ -528,7 +530,7 @@ mod tests {
         let (proposals, arriving) = mpsc::unbounded_channel();
         let (_large, large_arriving) = mpsc::unbounded_channel();
         let mut waiting = Waiting::new(Turns::new(arriving), Turns::new(large_arriving));
-        for (count, under_way_max) in [(63, 1), (64, ENTRIES_UNDER_WAY), (1, 1)] {
+        for (count, under_way_max) in [(127, 1), (128, ENTRIES_UNDER_WAY), (1, 1)] {
             for _ in 0..count {
                 submit(&proposals, None, 0);
             }

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use metrics::Label;
+use raftmq_env::sync::Mutex;
 use raftmq_env::task;
 use raftmq_proto::names;
 use raftmq_proto::raftmq as wire;
@@ -78,6 +79,8 @@ pub(crate) struct Node {
     pub(crate) lanes: Arc<Lanes>,
     pub(crate) pulls: Arc<WaitingPulls>,
     pub(crate) commits: Arc<PulledCommits>,
+    /// When this node last took too long to read messages for a pull, as a follower.
+    pub(crate) read_slowly_at: Arc<Mutex<Option<tokio::time::Instant>>>,
     pub(crate) rates: Arc<Rates>,
     pub(crate) traffic: Arc<Traffic>,
     pub(crate) counters: Arc<Counters>,

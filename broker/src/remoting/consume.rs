@@ -126,6 +126,7 @@ pub(super) async fn pull(
         count: number("maxMsgNums").map_or(1, |count| (count as usize).clamp(1, MESSAGES_MAX)),
         wait,
         commit: number("commitOffset").filter(|offset| flags & COMMITS != 0 && *offset > 0),
+        commit_at: session.service.node.raft.applied().position.map(|it| it.index),
     };
     let changed = async {
         match &said {

@@ -372,7 +372,8 @@ mod tests {
             one_per_message_group: false,
         };
         let (filter, queue_id, offset, count, commit) = (Filter::All, 0, 7, 1, None);
-        let pull = Pull { topic, group, queue_id, offset, filter, count, wait, commit };
+        let pull =
+            Pull { topic, group, queue_id, offset, filter, count, wait, commit, commit_at: None };
         stop.cancel();
         let (received, pulled) =
             tokio::join!(service.call(&caller, &receive), service.call(&caller, &pull));

@@ -80,6 +80,11 @@ impl Filter {
         wire::Subscription { filter_type: filter_type.into(), expression }
     }
 
+    /// Bytes of its condition; 0 without one.
+    pub fn condition_bytes(&self) -> usize {
+        if let Self::Sql(condition) = self { condition.source().len() } else { 0 }
+    }
+
     /// Tells filters apart; 0 for the one that wants everything.
     pub fn hash(&self) -> u64 {
         if *self == Self::All {
