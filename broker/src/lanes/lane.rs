@@ -373,7 +373,7 @@ impl Lane {
             let entries = selection.unjudged;
             return Choice::Unjudged(slot, Unjudged { entries, others });
         }
-        reservations.keep(&selection, request.filter);
+        reservations.keep(&selection, request);
         if selection.queues.is_empty() {
             if selection.unseen {
                 self.woken(&request.filter.subscription()).notify_one();
@@ -675,6 +675,23 @@ mod tests {
         let choice = choose_with(&node, &lane, &known, 1, false, &own.0, &judged).await;
         let Choice::Made(pending) = choice else { panic!("nothing was chosen") };
         assert_eq!(Vec::from_iter(pending.entries.into_keys()), [(2, MANY)]);
+
+        // A member whose filter has changed finds its messages without a pause, too. Afterwards it waits.
+        let changed = Filter::parse(wire::FilterType::Tag, "another").unwrap();
+        node.proposer.propose(&subscribe(&Filter::All)).await.unwrap();
+        let (lane, mut looks) = (Lane::new(), 0);
+        let woken = lane.woken(&changed.subscription());
+        while looks == 0 || woken.notified().now_or_never().is_some() {
+            let choice = choose_with(&node, &lane, &known, 1, false, &changed, &judged).await;
+            if let Choice::Made(pending) = choice {
+                // It passed over new messages.
+                pending.decided(&lane).await.1.unwrap();
+                woken.notify_one();
+            }
+            looks += 1;
+            assert!(looks < 9, "it never waits");
+        }
+        assert!(looks >= 3, "{looks}");
         raft.shutdown().await;
     }
 

@@ -49,6 +49,8 @@ const HELD_BACK_MAX: usize = 500_000;
 const ANSWER_BYTES_MAX: u64 = 2 << 20;
 /// Deliveries that came back looked at in one choice.
 const DUE_SCANNED_MAX: usize = 512;
+/// Pause between two passes over all of them, in which one choice follows the other at once. Most may be for other filters.
+const DUE_PASS_AFTER_MS: u64 = 5_000;
 
 /// Index entries by queue id and offset.
 pub(crate) type IndexEntries = HashMap<(u32, u64), IndexEntry>;
@@ -140,6 +142,8 @@ pub(super) struct Reservations {
     pub(super) ready_as_of: u64,
     /// Where to look first among what came back, so that nothing is favoured.
     pub(super) first_due: (u64, u32, u64),
+    /// When the next pass over all of it may begin.
+    next_pass_ms: u64,
     /// The reset of the cursors that `queues` know of.
     pub(super) reset_at: u64,
 }
@@ -227,7 +231,7 @@ pub(super) struct Selection {
     blocked: HashSet<(u32, u64)>,
     bytes: u64,
     pub(super) more: bool,
-    /// Of what was held back not all was looked at, and the next look gets further.
+    /// Of what came back or was held back not all was looked at, and the next look gets further.
     pub(super) unseen: bool,
     pub(super) unjudged: Vec<((u32, u64), IndexEntry)>,
     unjudged_bytes: u64,
@@ -330,13 +334,19 @@ impl Reservations {
     }
 
     /// Goes on after what was selected the next time.
-    pub(super) fn keep(&mut self, selection: &Selection, own: &Filter) {
+    pub(super) fn keep(&mut self, selection: &Selection, request: &Request<'_>) {
         let queues = selection.queues.values();
         for queue in queues.filter(|queue| queue.next_offset > queue.from_offset) {
             self.queues[queue.queue_id as usize].next = queue.next_offset;
         }
         self.first_queue = (self.first_queue + 1) % self.queues.len().max(1);
-        self.first_due = selection.first_due.unwrap_or(self.first_due);
+        if let Some(next) = selection.first_due {
+            if next <= self.first_due && request.now_ms >= self.next_pass_ms {
+                self.next_pass_ms = request.now_ms + DUE_PASS_AFTER_MS;
+            }
+            self.first_due = next;
+        }
+        let own = request.filter;
         let Some(next) = selection.ready_from else { return };
         match self.ready_from.iter_mut().find(|(filter, _)| filter == own) {
             Some((_, turn)) => *turn = next,
@@ -411,6 +421,7 @@ impl Reservations {
         for (at, candidate) in candidates.enumerate() {
             if selection.is_enough(request) || at >= DUE_SCANNED_MAX {
                 selection.more = true;
+                selection.unseen = !view.others.is_empty() && request.now_ms >= self.next_pass_ms;
                 selection.first_due = Some(due[at]);
                 break;
             }
@@ -514,7 +525,7 @@ impl Reservations {
             let (turn, (queue_id, offset)) = ready[at];
             if selection.is_enough(view.request) || at >= SCANNED_MAX {
                 selection.more = true;
-                selection.unseen = next > from;
+                selection.unseen |= next > from;
                 break;
             }
             if candidate.status == Status::None {
