@@ -66,7 +66,7 @@ enum Verb {
     Suite {
         /// smoke, ci or messages
         name: String,
-        /// No further drill begins after so many minutes
+        /// No further drill begins after this number of minutes
         #[arg(long, default_value_t = 60)]
         budget: u64,
         /// Skip drills that this machine cannot run; otherwise they count as unknown

@@ -175,7 +175,7 @@ fn tls_keys(tls: &Tls) -> (TlsMode, [Option<PathBuf>; 3]) {
     }
 }
 
-/// The host in `host:port`, or a failure that names the key. A URL or a list is none.
+/// The host in `host:port`, or a failure that names the key. A URL or a list is invalid.
 fn host<'a>(key: &str, address: &'a str) -> Result<&'a str, Failure> {
     let is_host = |host: &str| !host.is_empty() && !host.contains(['/', ',', ';', '@', ' ']);
     match address.rsplit_once(':') {

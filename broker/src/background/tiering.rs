@@ -1,11 +1,11 @@
 //! Tiered storage: moves old messages from the disks of the nodes to the object store (`tier_to`).
 //!
 //! The leader copies closed segments there, the oldest first, and has the group note each part. From then on every node
-//! deletes its own copy, as it does with what retention has let go (`retention`), and reads the entries from the store.
+//! deletes its own copy, as it does with what retention deletes (`retention`), and reads the entries from the store.
 //! What still waits for its time or its transaction is carried to the tail of the log first, as a rule: it needs no
 //! store then. Messages of compacted topics are not: they stay in the store until retention carries them.
 //!
-//! What retention has let go is deleted there by the leader, too, and so is what earlier leaders left there.
+//! The leader also deletes there what retention has deleted, and what earlier leaders left behind.
 //!
 //! Not here: copying, reading and deleting (`raft-store`).
 

@@ -113,7 +113,7 @@ pub(crate) enum Start {
     Begin,
     End,
     Offset(u64),
-    /// So many messages before the end.
+    /// Number of messages before the end.
     Last(u64),
     /// The first message that was stored at this time or later, in milliseconds since 1970.
     Time(u64),

@@ -396,7 +396,7 @@ fn check_texts(message: &wire::Message) -> Result<(), Fault> {
     if texts.any(|text| has_control(text)) {
         return Err(Fault::Property);
     }
-    // An empty tag is none.
+    // An empty tag means no tag.
     if let Some(tag) = message.tag.as_deref().filter(|tag| !tag.is_empty()) {
         check_tag(tag).map_err(Fault::Tag)?;
     }

@@ -40,7 +40,7 @@ impl PhysicalOffset {
     }
 
     /// # Errors
-    /// The number is none that [`Self::number`] makes.
+    /// [`Self::number`] does not make such a number.
     pub(super) fn parse(physical_offset: i64) -> Option<Self> {
         let number = u64::try_from(physical_offset).ok()?;
         let topic = (number >> (OFFSET_BITS + QUEUE_BITS)) as u32;

@@ -148,7 +148,7 @@ pub(super) async fn transfer(member: &Member, to: Option<NodeId>) -> Result<(), 
     let voters: BTreeSet<NodeId> = metrics.membership_config.membership().voter_ids().collect();
     let target = match to {
         Some(wanted) if !voters.contains(&wanted) => {
-            return Err(format!("node {wanted} is not a voter of this group"));
+            return Err(format!("node {wanted} is not a voter of this broker group"));
         }
         Some(wanted) => {
             // Asked, since one that lives may not have answered yet if this node has just begun to lead.

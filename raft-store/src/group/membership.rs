@@ -61,7 +61,7 @@ type Change = ChangeMembers<NodeId, Node>;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
     /// Only the leader changes members.
-    #[error("this node does not lead the group any more: try again")]
+    #[error("this node does not lead the broker group any more: try again")]
     NotLeader,
     /// Another change has not been committed in time.
     #[error("the last change of members is not committed yet: try again")]
@@ -86,7 +86,7 @@ pub enum ChangeError {
         why: String,
     },
     /// No such node.
-    #[error("node {0} is not a member of this group")]
+    #[error("node {0} is not a member of this broker group")]
     Unknown(NodeId),
     /// Without the node the others could not commit anything.
     #[error(

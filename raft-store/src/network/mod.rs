@@ -486,7 +486,7 @@ pub(crate) fn append_to_wire(rpc: AppendEntriesRequest<TypeConfig>) -> wire::App
     .sealed()
 }
 
-/// A damaged answer is none.
+/// A damaged answer counts as no answer.
 #[expect(clippy::result_large_err, reason = "openraft's error holds the record of a node")]
 fn verified<M: Checksummed>(answer: M) -> Result<M, RPCError<TypeConfig>> {
     answer.verified().map_err(|damaged| unreachable(&damaged.to_string()))

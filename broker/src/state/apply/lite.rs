@@ -252,7 +252,7 @@ fn new_names<'a>(topic: &Topic, names: &'a [String]) -> BTreeSet<&'a String> {
 }
 
 impl Topic {
-    /// Refuses so many new lite topics if it would have more than it may.
+    /// Refuses `new` lite topics if they would exceed its quota.
     pub(crate) fn check_lite_quota(&self, new: usize) -> Result<(), Rejection> {
         let quota = state::lite_topics_max(&self.record);
         match new > 0 && self.lite.len() + new > quota as usize {

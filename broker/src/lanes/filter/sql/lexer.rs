@@ -11,7 +11,7 @@ const MAGNITUDE_MAX: u64 = 1 << 63;
 /// A word of a condition.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Token<'a> {
-    /// The name of a property, or a word that is none of ours.
+    /// The name of a property, or a word that is not a keyword.
     Identifier(&'a str),
     Keyword(Keyword),
     /// Without its sign, at most [`MAGNITUDE_MAX`].
