@@ -98,8 +98,13 @@ pub async fn members_share_one_queue(stage: &Stage<'_>) -> anyhow::Result<()> {
     .await?;
     let retried = events.iter().filter(|event| event["attempt"] != 1);
     ensure!(retried.clone().all(|event| event["body"] == "07"), "{events:?}");
-    ensure!(consumers.iter().all(|it| !driver.events(it).is_empty()), "one got everything");
-    Ok(())
+    // A client first asks a second after its start: the other one may have taken all of these by then.
+    until("a message for each", EVENT_LIMIT, async || {
+        driver.send(&stage.name("producer"), &topic, &["more"], json!({})).await?;
+        ensure!(consumers.iter().all(|it| !driver.events(it).is_empty()), "one got everything");
+        Ok(())
+    })
+    .await
 }
 
 pub async fn a_new_group_begins_where_it_says(stage: &Stage<'_>) -> anyhow::Result<()> {
