@@ -5,6 +5,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
@@ -70,6 +72,12 @@ const LAST_ANSWERS_ARRIVE_WITHIN: Duration = Duration::from_millis(100);
 /// How long it then waits for a moment in which no send is under way, and how often it looks.
 const LAST_SENDS_WITHIN: Duration = Duration::from_secs(1);
 const LAST_SENDS_INTERVAL: Duration = Duration::from_millis(1);
+/// The last frame that a node that stops sends to a Java client. It is empty, so the client cannot decode it and closes the
+/// connection itself, which fails every request without an answer at once. A reset does not always: if another thread of the
+/// client opens a new connection first, those requests wait until they have no time left for another attempt.
+const CLOSE_REQUEST: [u8; 4] = [0; 4];
+/// How long the node waits for the client to close the connection.
+const CLOSES_WITHIN: Duration = Duration::from_secs(1);
 /// Time limit for most answers. It outlasts an election after 1.5 s of silence, and leaves clients time to try again: after
 /// 3 s they give up, close the connection, and lose everything else that is under way on it.
 const ANSWER_WITHIN: Duration = Duration::from_millis(2_450);
@@ -107,6 +115,8 @@ pub(super) struct Session {
     /// Hashes of the consumer groups that heartbeats on this connection have named.
     joined: Mutex<BTreeSet<u64>>,
     notices: mpsc::Sender<Waiting>,
+    /// Whether its requests say so.
+    is_java: AtomicBool,
     /// Cancelled when the client has gone.
     gone: CancellationToken,
 }
@@ -141,25 +151,42 @@ pub(super) async fn serve(
     let connected = connection.caller().clone();
     let local_address =
         address_in_routes(&service.node.config, name.unwrap_or(0), connection.local_address());
-    let (reader, writer) = tokio::io::split(connection);
+    let (mut reader, mut writer) = tokio::io::split(connection);
     let (notices, told) = mpsc::channel(NOTICES_MAX);
     let (answers, answered) = mpsc::channel(ANSWERS_MAX);
     let address = connected.address;
     let session = Arc::new(Session::new(service, name, [address, local_address], notices));
     let reading = async {
-        match session.clone().read(reader, &connected, answers, stop).await {
+        match session.clone().read(&mut reader, &connected, answers, &stop).await {
             // It makes room for a newcomer, who waits until it is closed: what is under way is not answered.
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => Err(error),
             ended => Ok(ended),
         }
     };
-    let writing = async { Ok(session.write(writer, answered, told).await) };
+    let writing = async { Ok(session.write(&mut writer, answered, told).await) };
     let ended = tokio::try_join!(reading, writing);
-    if let Err(error) | Ok((Err(error), _) | (_, Err(error))) = ended {
+    if let Err(error) | Ok((Err(error), _) | (_, Err(error))) = &ended {
         tracing::debug!(%error, %address, "the connection of a classic client ended");
     }
     let known = session.client.lock().take();
     session.left(known);
+    if stop.is_cancelled()
+        && ended.is_ok_and(|(read, written)| read.and(written).is_ok())
+        && session.is_java.load(Ordering::Relaxed)
+    {
+        // If that fails, the connection is reset.
+        let _ = tokio::time::timeout(CLOSES_WITHIN, ask_to_close(reader, writer)).await;
+    }
+}
+
+/// Makes a Java client close the connection, and discards what it sends until then.
+async fn ask_to_close(
+    mut reader: ReadHalf<Connection>,
+    mut writer: WriteHalf<Connection>,
+) -> io::Result<u64> {
+    writer.write_all(&CLOSE_REQUEST).await?;
+    writer.flush().await?;
+    tokio::io::copy(&mut reader, &mut tokio::io::sink()).await
 }
 
 /// Where routes say that this node serves a broker name. The connection may have come to another port: that of the "VIP
@@ -188,16 +215,27 @@ impl Session {
     ) -> Self {
         let [address, local_address] = addresses;
         let address_texts = addresses.map(|address| address.to_string());
-        let (client, joined, gone) = Default::default();
-        Self { service, name, address, local_address, address_texts, client, joined, notices, gone }
+        let (client, joined, is_java, gone) = Default::default();
+        Self {
+            service,
+            name,
+            address,
+            local_address,
+            address_texts,
+            client,
+            joined,
+            notices,
+            is_java,
+            gone,
+        }
     }
 
     async fn read(
         self: Arc<Self>,
-        reader: ReadHalf<Connection>,
+        reader: &mut ReadHalf<Connection>,
         connected: &raftmq_listener::Caller,
         answers: mpsc::Sender<Answer>,
-        stop: CancellationToken,
+        stop: &CancellationToken,
     ) -> io::Result<()> {
         // Small, since there may be very many connections. Large frames bypass it, also when they are sent.
         let mut reader = BufReader::new(reader);
@@ -207,7 +245,7 @@ impl Session {
         let mut begins_within = FIRST_WITHIN;
         // Unless this node stops: then the client is told that there is nothing.
         let ends_waits = self.gone.clone().drop_guard();
-        let mut stopped = pin!(until_drained(&stop, &requests, &sends));
+        let mut stopped = pin!(until_drained(stop, &requests, &sends));
         let mut closed = pin!(answers.closed());
         loop {
             let held = self.service.node.memory.request(Some(self.address));
@@ -234,6 +272,7 @@ impl Session {
                     connected.keep_connection();
                 }
                 begins_within = IDLE_MAX;
+                self.is_java.store(frame.language == "JAVA", Ordering::Relaxed);
             }
             if is_send(frame.code) && !held.add(produce::overhead_bytes(&frame)) {
                 return Err(io::ErrorKind::OutOfMemory.into());
@@ -264,7 +303,7 @@ impl Session {
     /// Sends answers and notices until no more can come.
     async fn write(
         &self,
-        writer: WriteHalf<Connection>,
+        writer: &mut WriteHalf<Connection>,
         mut answers: mpsc::Receiver<Answer>,
         mut notices: mpsc::Receiver<Waiting>,
     ) -> io::Result<()> {
@@ -547,7 +586,7 @@ impl Session {
 }
 
 /// Resolves when this node stops and a connection is to end: in a moment without a send, if there is one soon. Sends are served
-/// until then, since a Java client sometimes misses the reset, and then fails every send that had no answer.
+/// until then, since a Go client does not notice the reset, and waits for each send that had no answer until its time is up.
 async fn until_drained(stop: &CancellationToken, requests: &Semaphore, sends: &Semaphore) {
     stop.cancelled().await;
     // No further ones begin. An error means that the semaphore was closed, which nobody does.

@@ -771,6 +771,24 @@ fn the_connection_of_a_classic_client_is_reset_when_its_broker_ends() {
     }
 }
 
+/// It then fails what has no answer at once, which it does not after every reset.
+#[test]
+fn a_broker_that_stops_sends_a_java_client_an_empty_frame_so_that_it_closes_the_connection() {
+    let cluster = Cluster::start(1);
+    let mut client = TcpStream::connect(cluster.nodes[0].client()).unwrap();
+    let mut request = Frame::request(GET_BROKER_CLUSTER_INFO);
+    request.language = "JAVA".to_owned();
+    client.write_all(&request.encode()).unwrap();
+    let mut length = [0; 4];
+    client.read_exact(&mut length).unwrap();
+    client.read_exact(&mut vec![0; u32::from_be_bytes(length) as usize]).unwrap();
+    cluster.nodes[0].signal("TERM");
+    client.read_exact(&mut length).unwrap();
+    assert_eq!(length, [0; 4]);
+    // This one does not close it.
+    assert_eq!(client.read(&mut length).unwrap_err().kind(), ErrorKind::ConnectionReset);
+}
+
 /// As with a log collector that is stuck.
 #[test]
 fn a_broker_whose_log_nobody_reads_serves_and_stops() {
