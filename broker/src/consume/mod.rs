@@ -39,6 +39,10 @@ pub(crate) use self::pull::Pulled;
 pub(crate) use self::receive::Delivered;
 pub(crate) use self::receive::Receive;
 pub(crate) use self::receive::confirm;
+#[cfg(test)]
+pub(crate) use self::receive::tests::fill;
+#[cfg(test)]
+pub(crate) use self::receive::tests::make_anew;
 use crate::call::Caller;
 use crate::call::Refusal;
 use crate::log::Record;

@@ -7,8 +7,11 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use raftmq_raft_store::Leadership;
 use raftmq_raft_store::ProposeError;
+use raftmq_raft_store::RecordPlace;
+use raftmq_raft_store::commit_log::ReadError;
 use raftmq_raft_store::state::StateStore;
 use serde::Deserialize;
 use serde::Serialize;
@@ -30,6 +33,8 @@ use crate::lanes::Lane;
 use crate::lanes::is_quick;
 use crate::lanes::judge_all;
 use crate::node::Node;
+use crate::node::decode;
+use crate::node::memory::HeldAnswer;
 use crate::state;
 use crate::state::IndexEntry;
 use crate::state::Queue;
@@ -90,7 +95,20 @@ impl Pulled {
 pub(crate) struct NotePull {
     pull: Pull,
     topic_id: u32,
-    sizes: Vec<u64>,
+    /// Bytes of each message.
+    pub(crate) sizes: Vec<u64>,
+}
+
+impl NotePull {
+    /// The consumer group, and the ids of topic and queue.
+    pub(crate) fn read_by(&self) -> (String, u32, i64) {
+        (self.pull.group.clone(), self.topic_id, self.pull.queue_id)
+    }
+
+    /// A note of further messages from the same queue. It commits nothing.
+    pub(crate) fn with_further(self, sizes: Vec<u64>) -> Self {
+        Self { pull: Pull { commit: None, ..self.pull }, sizes, ..self }
+    }
 }
 
 impl Call for NotePull {
@@ -209,6 +227,15 @@ struct Picked {
 }
 
 impl Picked {
+    /// Counts the messages as memory of the answer, and says where they lie. If others have taken the room meanwhile, it
+    /// gives them up, and goes on at `from`.
+    fn hold(&mut self, answer: &HeldAnswer, from: u64) -> Vec<RecordPlace> {
+        if !self.entries.is_empty() && !answer.try_hold(self.bytes) {
+            *self = Self { next_offset: from, ..Self::default() };
+        }
+        self.entries.iter().map(|(_, entry)| entry.record()).collect()
+    }
+
     fn is_full(&self, count: usize) -> bool {
         self.entries.len() >= count || self.bytes >= ANSWER_BYTES_MAX || self.scanned >= SCANNED_MAX
     }
@@ -282,8 +309,15 @@ impl Pull {
         u64::try_from(self.offset).ok()
     }
 
-    /// Picks at most `count` messages, from an offset on. Their index entries are in memory if they are new.
-    async fn pick(&self, node: &Node, found: &Found, from: u64, count: usize) -> Picked {
+    /// Picks at most `count` messages from an offset on, and reads their records. New ones are in memory.
+    async fn pick(
+        &self,
+        node: &Node,
+        caller: &Caller,
+        found: &Found,
+        from: u64,
+        count: usize,
+    ) -> (Picked, Vec<Result<Bytes, ReadError>>) {
         let Found { topic_id, queue_id, queue } = *found;
         let mut picked = Picked { next_offset: from, ..Picked::default() };
         {
@@ -297,12 +331,13 @@ impl Pull {
             }
         }
         if picked.next_offset >= queue.max || picked.is_full(count) {
-            return picked;
+            let places = picked.hold(&caller.answer, from);
+            return (picked, node.raft.read_records(places).await);
         }
-        let filter = self.filter.clone();
+        let (filter, answer) = (self.filter.clone(), caller.answer.clone());
         let look_up = move |store: &StateStore| {
-            let from = picked.next_offset;
-            state::index_entries(store, topic_id, queue_id, from, queue.max, |offset, entry| {
+            let next = picked.next_offset;
+            state::index_entries(store, topic_id, queue_id, next, queue.max, |offset, entry| {
                 picked.add(&filter, offset, entry);
                 !picked.is_full(count)
             });
@@ -310,9 +345,10 @@ impl Pull {
                 // What may be left was taken out.
                 picked.next_offset = queue.max;
             }
-            picked
+            let places = picked.hold(&answer, from);
+            (picked, places)
         };
-        node.raft.look_up(look_up).await
+        node.raft.look_up_records(look_up).await
     }
 
     /// Reads at most `count` messages; fewer when the filter has to look at them, for which it waits in `judging`.
@@ -327,14 +363,9 @@ impl Pull {
     ) -> Result<Pulled, Refusal> {
         let Found { topic_id, queue_id, queue } = *found;
         let from = offsets::within(offset, queue)?;
-        let Picked { mut entries, bytes, mut next_offset, .. } =
-            self.pick(node, found, from, count).await;
-        if !entries.is_empty() && !caller.answer.try_hold(bytes) {
-            // Others took the room while this one looked.
-            entries.clear();
-            next_offset = from;
-        }
-        let read = node.read_all(entries.iter().map(|(_, entry)| entry)).await;
+        let (Picked { entries, mut next_offset, .. }, records) =
+            self.pick(node, caller, found, from, count).await;
+        let read = Vec::from_iter(records.into_iter().map(|record| record.and_then(decode)));
         let is_quick = is_quick([&self.filter], read.iter().flatten());
         let read = entries.iter().map(|(_, entry)| entry.dead_letter).zip(read).collect();
         let turn = match judging.filter(|_| !entries.is_empty()) {
@@ -386,17 +417,20 @@ mod tests {
     use crate::state::command::Command;
     use crate::state::command::NewMessage;
 
-    fn pull(offset: i64, wait: Duration) -> Pull {
-        Pull {
-            topic: "t".to_owned(),
-            group: "g".to_owned(),
-            queue_id: 0,
-            offset,
-            filter: Filter::All,
-            count: 32,
-            wait,
-            commit: None,
-            commit_at: None,
+    impl Pull {
+        /// Of group `g`, from the first queue of topic `t`.
+        pub(crate) fn for_test(offset: i64, wait: Duration) -> Self {
+            Self {
+                topic: "t".to_owned(),
+                group: "g".to_owned(),
+                queue_id: 0,
+                offset,
+                filter: Filter::All,
+                count: 32,
+                wait,
+                commit: None,
+                commit_at: None,
+            }
         }
     }
 
@@ -417,7 +451,7 @@ mod tests {
     async fn a_pull_that_waits_does_not_go_on_in_the_middle_of_a_topic_that_is_made_anew() {
         let (node, raft, _directory) = assemble_alone().await;
         fill(&node, false, vec![NewMessage::default()]).await;
-        let (pull, caller) = (pull(1, Duration::from_secs(5)), Caller::for_test(&node));
+        let (pull, caller) = (Pull::for_test(1, Duration::from_secs(5)), Caller::for_test(&node));
         let mut pulling = Box::pin(pull.carry_out(&node, &caller));
         assert!(pulling.as_mut().now_or_never().is_none(), "there is no second message");
         let message = |message_id: &'static str| NewMessage {
@@ -433,27 +467,6 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_a_follower_read_counts_unless_the_topic_was_made_anew() {
-        let (node, raft, _directory) = assemble_alone().await;
-        let message =
-            |id: u64| NewMessage { message_id: id.to_string().into(), ..Default::default() };
-        fill(&node, false, (0..33).map(message).collect()).await;
-        let known = Leadership::Remote { term: 1, node_id: 2, peer_address: String::new() };
-        let (_leaders, leadership) = tokio::sync::watch::channel(known);
-        let (follower, caller) = (Node { leadership, ..node.clone() }, Caller::for_test(&node));
-        let read =
-            async |offset| pull(offset, Duration::ZERO).read_at_follower(&follower, &caller).await;
-        assert!(read(1).await.is_none(), "only the leader knows that there is no more");
-        let (pulled, note) = read(0).await.unwrap();
-        assert_eq!((pulled.messages.len(), pulled.next_offset), (32, 32));
-        assert!(note.carry_out(&node, &caller).await.unwrap());
-        assert_eq!(node.traffic.given(), 32);
-        make_anew(&node, vec![NewMessage::default()]).await;
-        assert!(!note.carry_out(&node, &caller).await.unwrap());
-        raft.shutdown().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
     async fn who_pulls_from_lite_topics_is_told_that_nothing_will_come() {
         let (node, raft, _directory) = assemble_alone().await;
         node.until_leading().await;
@@ -465,7 +478,7 @@ mod tests {
         };
         node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
         let caller = Caller::for_test(&node);
-        let pulled = pull(0, Duration::ZERO).carry_out(&node, &caller).await;
+        let pulled = Pull::for_test(0, Duration::ZERO).carry_out(&node, &caller).await;
         let refused = matches!(pulled, Err(Failure::Refused(Refusal::OnlyLiteConsumers(_))));
         assert!(refused, "{pulled:?}");
         raft.shutdown().await;
@@ -477,7 +490,7 @@ mod tests {
         fill(&node, false, vec![NewMessage::default()]).await;
         let caller = Caller::for_test(&node);
         join(&node, &caller, "g", Start::Timestamp);
-        pull(1, Duration::ZERO).carry_out(&node, &caller).await.unwrap();
+        Pull::for_test(1, Duration::ZERO).carry_out(&node, &caller).await.unwrap();
         let offset = get_offset("g", 0).carry_out(&node, &caller).await;
         assert!(matches!(offset, Ok(1)), "{offset:?}");
         raft.shutdown().await;
@@ -491,7 +504,7 @@ mod tests {
         fill(&node, false, (0..9).map(message).collect()).await;
         let caller = Caller::for_test(&node);
         let commit = async |offset| {
-            let pull = Pull { commit: Some(offset), ..pull(9, Duration::ZERO) };
+            let pull = Pull { commit: Some(offset), ..Pull::for_test(9, Duration::ZERO) };
             pull.carry_out(&node, &caller).await.unwrap();
         };
         let stored = || node.state.read().consumptions.get(&(1, 1)).unwrap().queues[&0].next_offset;
@@ -509,7 +522,8 @@ mod tests {
         node.proposer.propose(&Command::SetOffsets(reset)).await.unwrap();
         commit_pulled(&node).await;
         assert_eq!(stored(), 2);
-        let before_reset = Pull { commit: Some(7), commit_at: Some(1), ..pull(9, Duration::ZERO) };
+        let before_reset =
+            Pull { commit: Some(7), commit_at: Some(1), ..Pull::for_test(9, Duration::ZERO) };
         before_reset.carry_out(&node, &caller).await.unwrap();
         commit_pulled(&node).await;
         assert_eq!(stored(), 2, "a pull was repeated");
@@ -553,7 +567,7 @@ mod tests {
         // Encoded: a message to `t`.
         let message = NewMessage { record: "\n\u{1}t".into(), ..NewMessage::default() };
         fill(&node, false, vec![message]).await;
-        let pull = pull(0, Duration::ZERO);
+        let pull = Pull::for_test(0, Duration::ZERO);
         let (caller, found) =
             (Caller::for_test(&node), offsets::find_queue(&node, "t", 0).unwrap());
         let read = async || pull.read(&node, &caller, None, &found, 0, 32).await.unwrap();

@@ -345,7 +345,8 @@ impl Node {
     }
 }
 
-fn decode(record: Bytes) -> Result<Record, ReadError> {
+/// The message in a record that was read.
+pub(crate) fn decode(record: Bytes) -> Result<Record, ReadError> {
     Record::decode(record).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error).into())
 }
 

@@ -51,7 +51,9 @@ pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 const MESSAGES_MAX: usize = 256;
 /// Bytes of an answer after which it takes no more messages.
 const ANSWER_BYTES_MAX: usize = 8 << 20;
-/// The same for the time that it takes to make: some bodies are compressed in another way, while others wait.
+/// About how many more bytes a message takes in an answer than in the log.
+const RECORD_ADDS_BYTES: usize = 128;
+/// Time for making an answer, after which it takes no more messages: some bodies are compressed in another way, while others wait.
 const ENCODING_MAX: Duration = Duration::from_millis(50);
 
 impl Session {
@@ -201,7 +203,8 @@ pub(super) fn parse(is_sql: bool, expression: &str) -> Result<Filter, Refused> {
 
 fn pulled_frame(session: &Session, request: &Frame, pull: &Pull, pulled: Pulled) -> Frame {
     let Pulled { messages, mut next_offset, topic_id, min_offset, max_offset } = pulled;
-    let (mut body, begun) = (Vec::new(), Instant::now());
+    let bytes = messages.iter().map(|it| it.message.bytes().len() + RECORD_ADDS_BYTES).sum();
+    let (mut body, begun) = (Vec::with_capacity(bytes), Instant::now());
     for placed in &messages {
         if body.len() > ANSWER_BYTES_MAX || !body.is_empty() && begun.elapsed() > ENCODING_MAX {
             next_offset = placed.offset;

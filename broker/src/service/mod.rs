@@ -14,6 +14,7 @@ pub(crate) mod create;
 pub(crate) mod members;
 pub(crate) mod operator;
 mod permissions;
+mod pull;
 mod relay;
 pub(crate) mod traffic;
 
@@ -31,6 +32,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::members::Telling;
+use self::pull::Unreported;
 pub(crate) use self::relay::RelayService;
 use crate::call::Call;
 use crate::call::Caller;
@@ -38,8 +40,6 @@ use crate::call::Failure;
 use crate::call::Limit;
 use crate::call::Refusal;
 use crate::call::Subject;
-use crate::consume::Pull;
-use crate::consume::Pulled;
 use crate::log::proposer;
 use crate::node::Node;
 use crate::node::memory::too_many_answers;
@@ -68,13 +68,14 @@ pub(crate) struct Service {
     calls: Arc<Semaphore>,
     waiting: Arc<Semaphore>,
     telling: Arc<Telling>,
+    unreported: Arc<Unreported>,
 }
 
 impl Service {
     pub(crate) fn new(node: Node) -> Self {
         let places = |count| Arc::new(Semaphore::new(count));
         let (calls, waiting) = (places(CALLS_MAX), places(WAITING_MAX));
-        Self { node, calls, waiting, telling: Arc::default() }
+        Self { node, calls, waiting, telling: Arc::default(), unreported: Arc::default() }
     }
 
     /// Checks a call, and brings it to the leader.
@@ -89,18 +90,6 @@ impl Service {
         // Boxed, so that all that a call may wait for is no part of the type of each function that makes one: the compiler
         // would go through it again for each of them.
         Box::pin(self.check_and_bring(caller, call))
-    }
-
-    /// The same for a pull. The messages of a backlog do not travel from the leader to this node, which has them.
-    pub(crate) async fn pull(&self, caller: &Caller, pull: &Pull) -> Result<Pulled, Refusal> {
-        self.node.allow(&caller.access, pull.subject())?;
-        if let Some((pulled, note)) = Box::pin(pull.read_at_follower(&self.node, caller)).await
-            && self.call(caller, &note).await == Ok(true)
-        {
-            return Ok(pulled);
-        }
-        caller.answer.hold(0);
-        self.call(caller, pull).await
     }
 
     async fn check_and_bring<C: Call>(

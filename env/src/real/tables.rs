@@ -103,12 +103,13 @@ impl Tables {
 
     /// Shows `visit` each key and value from `from` (included) to `to` (excluded), until it returns `false`.
     pub fn scan(&self, from: &[u8], to: &[u8], mut visit: impl FnMut(&[u8], &[u8]) -> bool) {
-        for item in self.db.iterator_opt(IteratorMode::Start, between(from, to)) {
-            let (key, value) = self.readable(item);
-            if !visit(&key, &value) {
-                return;
-            }
+        // The raw iterator copies nothing.
+        let mut items = self.db.raw_iterator_opt(between(from, to));
+        items.seek_to_first();
+        while items.item().is_some_and(|(key, value)| visit(key, value)) {
+            items.next();
         }
+        self.readable(items.status());
     }
 
     /// The last key and value from `from` (included) to `to` (excluded).

@@ -771,6 +771,22 @@ mod tests {
         assert_eq!(frame.try_into_mut().unwrap().capacity(), length);
     }
 
+    #[tokio::test]
+    async fn one_read_brings_the_wanted_neighbours_up_to_a_damaged_one() {
+        let directory = tempfile::tempdir().unwrap();
+        drop(open_with_entries(directory.path()).await);
+        let log = open(directory.path());
+        let [first, damaged, last] = [1, 3, 5].map(|index| log.read(index).unwrap());
+        let wanted = [1, 3, 5, ENTRIES - 1];
+        assert_eq!(log.read_neighbours(&wanted), [first.clone(), damaged.clone(), last]);
+        let path = directory.path().join(segment::file_name(0));
+        let bytes = std::fs::read(&path).unwrap();
+        let at = bytes.windows(damaged.len()).position(|it| it == damaged).unwrap();
+        let file = std::fs::OpenOptions::new().write(true).open(path).unwrap();
+        file.write_all_at(&[2], (at + damaged.len() - 1) as u64).unwrap();
+        assert_eq!(log.read_neighbours(&wanted), [first]);
+    }
+
     /// Raft's threads take the requests of other nodes, and must not wait for the disk.
     #[test]
     fn a_request_for_entries_reads_nothing_on_the_thread_that_takes_it() {

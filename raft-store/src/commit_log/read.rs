@@ -30,14 +30,18 @@ impl CommitLog {
             return Ok(frame);
         }
         let frames = self.shared.read_file(index, index + 1, 0)?;
-        let frame = frames.into_iter().next().map(|(_, raw)| raw);
-        let frame = frame.ok_or(ReadError::Absent { index })?;
-        // A small one was read with its neighbours, and would keep them in memory.
-        let is_small = (frame.len() as u64) < format::MARK_BYTES;
-        Ok(if is_small { Bytes::copy_from_slice(&frame) } else { frame })
+        frames.into_iter().next().map(|(_, raw)| alone(raw)).ok_or(ReadError::Absent { index })
     }
 
-    /// The same for one of the newest entries, which are in memory.
+    /// The frames of the first of the ascending `indexes`, as far as one read of a file covers them. Stops before a frame
+    /// that cannot be read: [`Self::read`] reports why.
+    pub(crate) fn read_neighbours(&self, indexes: &[u64]) -> Vec<Bytes> {
+        let segment = indexes.first().and_then(|first| self.shared.segment_of(*first).ok()?);
+        let frames = segment.map(|(_, segment)| segment.read_neighbours(indexes));
+        frames.into_iter().flatten().map(alone).collect()
+    }
+
+    /// The frame of one of the newest entries, which are in memory.
     pub(crate) fn read_newest(&self, index: u64) -> Option<Bytes> {
         self.shared.view.read().tail_frame(index).map(|frame| frame.bytes.clone())
     }
@@ -159,6 +163,11 @@ impl CommitLog {
         let frames = self.shared.read_file(next, end, bytes)?;
         frames.last().map(|(last, _)| last.index + 1).ok_or(ReadError::Absent { index: next })
     }
+}
+
+/// Copies a small frame: it was read with its neighbours, and would keep them in memory.
+fn alone(frame: Bytes) -> Bytes {
+    if (frame.len() as u64) < format::MARK_BYTES { Bytes::copy_from_slice(&frame) } else { frame }
 }
 
 /// Whether this node cannot open its own file, although the disk works. Another node can still supply the content.

@@ -186,6 +186,20 @@ impl Segment {
         Ok(frames)
     }
 
+    /// See [`super::CommitLog::read_neighbours`].
+    pub(super) fn read_neighbours(&self, indexes: &[u64]) -> Vec<Bytes> {
+        let Some(&first) = indexes.first() else { return Vec::new() };
+        let _uncut = self.cutting.read();
+        let (from, to) = self.extent.read().span(first, first + 1);
+        let mut reader = FrameReader::new(&self.file, from, to);
+        let frames = indexes.iter().map_while(|index| {
+            reader.skip_to(*index).ok()?;
+            let (frame, raw) = reader.next().ok()??;
+            (frame.index == *index).then_some(raw)
+        });
+        frames.collect()
+    }
+
     /// The term in the header of the frame of `index`. Its body may be damaged.
     pub(super) fn term_in_header(&self, index: u64) -> Option<u64> {
         let _uncut = self.cutting.read();

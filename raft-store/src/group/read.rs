@@ -41,19 +41,28 @@ impl RaftHandle {
         if let Some(bodies) = bodies {
             return places.iter().zip(bodies).map(|(place, body)| record(place, &body)).collect();
         }
-        let group = self.clone();
+        self.look_up_records(|_| ((), places)).await.1
+    }
+
+    /// [`Self::look_up`], and then [`Self::read_records`] for the places that it returns, on the same thread.
+    pub async fn look_up_records<T: Send + 'static>(
+        &self,
+        look_up: impl FnOnce(&StateStore) -> (T, Vec<RecordPlace>) + Send + 'static,
+    ) -> (T, Vec<Result<Bytes, ReadError>>) {
+        let handle = self.clone();
         let read = move || {
-            let records: Vec<_> = places.iter().map(|place| group.read_local(place)).collect();
-            (places, records)
+            let (found, places) = look_up(handle.store());
+            let records = handle.read_all_local(&places);
+            (found, places, records)
         };
-        let (places, mut records) = on_reading_thread(read).await;
+        let (found, places, mut records) = on_reading_thread(read).await;
         // All at once: together they take no longer than one.
         let damaged = places.iter().zip(&mut records);
         let damaged = damaged.filter(|(_, it)| matches!(it, Err(ReadError::Corrupt { .. })));
         let repairs = damaged.map(|(place, record)| self.repair(place, record));
         futures::future::join_all(repairs).await;
         self.read_remote(&places, &mut records).await;
-        records
+        (found, records)
     }
 
     /// Looks something up in the tables, on a thread that may wait for the disk.
@@ -87,6 +96,25 @@ impl RaftHandle {
             Err(ReadError::Absent { .. }) => self.wait_for_remote(place),
             read => read,
         }
+    }
+
+    /// One read of a file covers many small entries. It keeps those that `places` needs.
+    fn read_all_local(&self, places: &[RecordPlace]) -> Vec<Result<Bytes, ReadError>> {
+        let mut indexes = Vec::from_iter(places.iter().map(|place| place.index));
+        indexes.sort_unstable();
+        indexes.dedup();
+        // The file may still have older entries in place of the newest ones.
+        indexes.retain(|index| self.in_memory(*index).is_none());
+        let read = |place: &RecordPlace| {
+            let onwards = &indexes[indexes.partition_point(|index| *index < place.index)..];
+            if onwards.len() > 1 && self.in_memory(place.index).is_none() {
+                for (index, frame) in onwards.iter().zip(self.member.log.read_neighbours(onwards)) {
+                    self.member.shared.recent.add(*index, frame.slice(FRAME_HEADER_BYTES..));
+                }
+            }
+            self.read_local(place)
+        };
+        places.iter().map(read).collect()
     }
 
     fn read_local(&self, place: &RecordPlace) -> Result<Bytes, ReadError> {
