@@ -342,7 +342,7 @@ impl Session {
         tokio::time::timeout(STALLED_MAX, writer.flush()).await?
     }
 
-    /// `None`: the client wants no answer.
+    /// `None`: the client gets no answer.
     async fn answer(&self, request: Frame, mut turn: Turn) -> Option<Answer> {
         let started = std::time::Instant::now();
         let mut caller = self.caller(answer_within(request.code));
@@ -380,7 +380,11 @@ impl Session {
             );
         }
         caller.answer.hold_unless_small(frame.body.len() + frame.fields.bytes());
-        (!request.is_one_way()).then_some(Answer { frame, held: caller.answer })
+        // Go 2.1.2 takes every answer to this request for a success, and would drop the message. Without one it keeps it.
+        let would_lose = request.code == codes::CONSUMER_SEND_MSG_BACK
+            && request.language == "GO"
+            && frame.code != codes::SUCCESS;
+        (!request.is_one_way() && !would_lose).then_some(Answer { frame, held: caller.answer })
     }
 
     /// Checks a request and who signed it, and waits until there is memory for the answer.
@@ -721,6 +725,18 @@ mod tests {
             let answer = session.carry_out(&caller, &Frame::request(code)).await;
             let refused = answer.err().map(|refused| refused.code);
             assert_eq!(refused, Some(codes::REQUEST_CODE_NOT_SUPPORTED), "{code} has none");
+        }
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_go_client_that_cannot_give_a_message_back_gets_no_answer() {
+        let (node, raft, _directory) = assemble_alone().await;
+        for (language, is_answered) in [("JAVA", true), ("GO", false)] {
+            let mut request = Frame::request(codes::CONSUMER_SEND_MSG_BACK).with("group", "g");
+            request.language = language.to_owned();
+            let answer = session(&node).answer(request, Turn::default()).await;
+            assert_eq!(answer.is_some(), is_answered, "{language}");
         }
         raft.shutdown().await;
     }
