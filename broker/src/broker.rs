@@ -271,6 +271,7 @@ pub(crate) async fn assemble(
         pulls,
         commits: Arc::default(),
         read_slowly_at: Arc::default(),
+        copies: Arc::default(),
         rates: Arc::new(Rates::default()),
         traffic: Arc::default(),
         counters: Arc::default(),

@@ -13,6 +13,7 @@ pub(crate) mod room;
 pub(crate) mod traffic;
 
 use std::collections::BTreeSet;
+use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -81,6 +82,8 @@ pub(crate) struct Node {
     pub(crate) commits: Arc<PulledCommits>,
     /// When this node last took too long to read messages for a pull, as a follower.
     pub(crate) read_slowly_at: Arc<Mutex<Option<tokio::time::Instant>>>,
+    /// Hashes of the content of copies that are being stored, by topic id and message id (`produce::copies`).
+    pub(crate) copies: Arc<Mutex<HashMap<(u32, String), u64>>>,
     pub(crate) rates: Arc<Rates>,
     pub(crate) traffic: Arc<Traffic>,
     pub(crate) counters: Arc<Counters>,

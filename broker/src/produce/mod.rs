@@ -1,5 +1,6 @@
 //! What producers ask for: sending, ending a transaction, taking a delayed message back.
 
+mod copies;
 pub(crate) mod message;
 mod recall;
 mod send;

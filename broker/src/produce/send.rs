@@ -17,7 +17,6 @@ use raftmq_proto::limits::MESSAGE_ID_BYTES_MAX;
 use raftmq_proto::limits::PROPERTY_BYTES_MAX;
 use raftmq_proto::limits::TIME_MS_MAX;
 use raftmq_proto::names;
-use raftmq_proto::names::COPY_OF;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::MessageType;
 use raftmq_proto::route;
@@ -26,6 +25,7 @@ use raftmq_raft_store::ProposeError;
 use serde::Deserialize;
 use serde::Serialize;
 
+use super::copies;
 use super::message;
 use crate::call::Call;
 use crate::call::Caller;
@@ -132,10 +132,19 @@ impl Call for SendMessages {
         let _room = node.room.take(&sizes)?;
         let topic = check_topic(node, self)?;
         let topic_id = topic.id;
-        let messages = choose_queues(node, self, &topic).await?;
+        let mut messages = choose_queues(node, self, &topic).await?;
+        let claimed = match self.queue_id.is_some() && self.messages.iter().any(copies::is_copy) {
+            true => Some(
+                Box::pin(copies::separate(node, topic_id, &self.messages, &mut messages)).await,
+            ),
+            false => None,
+        };
+        // What was stored under another id is a repetition of itself.
+        let is_separated = claimed.is_some();
         let mut sent = store(node, topic_id, messages).await?;
+        drop(claimed);
         let mut new_ids = BTreeMap::new();
-        if self.queue_id.is_some() && sent.iter().any(|sent| sent.repeated) {
+        if self.queue_id.is_some() && !is_separated && sent.iter().any(|sent| sent.repeated) {
             new_ids = Box::pin(self.store_changed(node, &topic, &mut sent)).await?;
         }
         let repeated = sent.iter().filter(|sent| sent.repeated).count() as u64;
@@ -250,7 +259,7 @@ async fn choose_queues(
         let message_group_hash = command::message_group_hash(order.map(String::as_str));
         let lite_id = record.lite_topic.as_ref().and_then(|name| lite_ids.get(name));
         // The offsets of consumer groups are copied queue by queue.
-        let is_copy = !topic.compacted && record.properties.contains_key(COPY_OF);
+        let is_copy = !topic.compacted && copies::is_copy(record);
         NewMessage {
             queue_id: match (lite_id, send.queue_id) {
                 (Some(queue_id), _) => *queue_id,
@@ -584,7 +593,7 @@ mod tests {
                 body: "x".into(),
                 ..Default::default()
             };
-            message.properties.insert(COPY_OF.to_owned(), "b:0:0".to_owned());
+            message.properties.insert(names::COPY_OF.to_owned(), "b:0:0".to_owned());
             let messages = vec![Record::new(message)];
             let send = SendMessages { topic: "t".to_owned(), messages, queue_id: Some(queue_id) };
             let stored = send.carry_out(&node, &Caller::for_test(&node)).await.unwrap();

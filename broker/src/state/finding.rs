@@ -9,6 +9,7 @@ use std::ops::ControlFlow;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::state::StateStore;
 
+use super::DEDUP_WINDOW_MS;
 use super::IndexEntry;
 use super::NO_OFFSET;
 use super::decode;
@@ -33,17 +34,36 @@ pub(crate) fn by_message_id(
     topic_id: u32,
     message_id: &[u8],
 ) -> Vec<Remembered> {
-    hours(store, table::MESSAGE_ID)
-        .filter_map(|time_ms| store.get(&keys::message_id_key(time_ms, topic_id, message_id)))
-        .map(|value| {
-            let (queue_id, offset) = (keys::u32_at(&value, 0), keys::u64_at(&value, 4));
-            Remembered {
-                position: (offset != NO_OFFSET).then_some((queue_id, offset)),
-                time_ms: keys::u64_at(&value, 12),
-                timer: (value.len() > 20).then(|| keys::timer_at(&value, 20)),
-            }
-        })
-        .collect()
+    let hours = hours(store, table::MESSAGE_ID);
+    hours.filter_map(|time_ms| in_hour(store, time_ms, topic_id, message_id)).collect()
+}
+
+/// The message of which a send with this id would be a repetition at `now_ms`.
+pub(crate) fn in_window(
+    store: &StateStore,
+    topic_id: u32,
+    message_id: &[u8],
+    now_ms: u64,
+) -> Option<Remembered> {
+    let start_ms = now_ms.saturating_sub(DEDUP_WINDOW_MS);
+    let hours = (start_ms / BUCKET_MS..=now_ms / BUCKET_MS).rev();
+    let mut found = hours.filter_map(|hour| in_hour(store, hour * BUCKET_MS, topic_id, message_id));
+    found.find(|it| it.time_ms >= start_ms)
+}
+
+fn in_hour(
+    store: &StateStore,
+    time_ms: u64,
+    topic_id: u32,
+    message_id: &[u8],
+) -> Option<Remembered> {
+    let value = store.get(&keys::message_id_key(time_ms, topic_id, message_id))?;
+    let (queue_id, offset) = (keys::u32_at(&value, 0), keys::u64_at(&value, 4));
+    Some(Remembered {
+        position: (offset != NO_OFFSET).then_some((queue_id, offset)),
+        time_ms: keys::u64_at(&value, 12),
+        timer: (value.len() > 20).then(|| keys::timer_at(&value, 20)),
+    })
 }
 
 /// Calls `visit` with the positions of one hour that have a key with this hash, an hour at a time and the

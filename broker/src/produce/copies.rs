@@ -1,0 +1,121 @@
+//! Keeps copies, which `raftmq migrate` and `raftmq mirror` send, in their order when several have one message id.
+//!
+//! RocketMQ stores a repeated send twice, often in two queues. The log would take the second copy for a repetition, and
+//! `SendMessages::store_changed` would store it behind the rest of its request. The offsets of consumer groups would then name
+//! other messages than at the source.
+
+use raftmq_proto::names::COPY_OF;
+use raftmq_raft_store::state::StateStore;
+
+use crate::log::Record;
+use crate::node::Node;
+use crate::state::command;
+use crate::state::command::NewMessage;
+use crate::state::finding;
+
+/// Message ids that other copies cannot have while this is held.
+pub(super) struct Claimed<'a> {
+    node: &'a Node,
+    ids: Vec<(u32, String)>,
+}
+
+impl Drop for Claimed<'_> {
+    fn drop(&mut self) {
+        let mut copies = self.node.copies.lock();
+        for id in &self.ids {
+            copies.remove(id);
+        }
+    }
+}
+
+pub(super) fn is_copy(record: &Record) -> bool {
+    record.properties.contains_key(COPY_OF)
+}
+
+/// Changes the id by which the log knows a copy, where it belongs to another message. Consumers get the original id.
+/// `messages` are those of `records`. Hold the result until they are stored.
+pub(super) async fn separate<'a>(
+    node: &'a Node,
+    topic_id: u32,
+    records: &[Record],
+    messages: &mut [NewMessage],
+) -> Claimed<'a> {
+    let mut claimed = Claimed { node, ids: Vec::new() };
+    let hashes = Vec::from_iter(records.iter().map(|record| command::content_hash(record)));
+    // Before the tables are read: what is not claimed any more is there.
+    let mut claim = |(record, own): (&Record, &u64)| {
+        let id = (topic_id, record.message_id.clone());
+        *node.copies.lock().entry(id.clone()).or_insert_with(|| {
+            claimed.ids.push(id);
+            *own
+        })
+    };
+    let claims = Vec::from_iter(records.iter().zip(&hashes).map(&mut claim));
+    let ids = Vec::from_iter(messages.iter().map(|message| message.message_id.clone()));
+    let now_ms = node.state.read().time_ms;
+    let find = move |store: &StateStore| {
+        Vec::from_iter(ids.iter().map(|id| finding::in_window(store, topic_id, id, now_ms)))
+    };
+    for (at, stored) in node.raft.look_up(find).await.into_iter().enumerate() {
+        let first = match stored {
+            Some(stored) => content_hash_at(node, topic_id, stored.position).await,
+            None => Some(claims[at]),
+        };
+        if first != Some(hashes[at]) {
+            messages[at].message_id = format!("{}-{:x}", records[at].message_id, hashes[at]).into();
+        }
+    }
+    claimed
+}
+
+/// `None`: the message is in no queue, or cannot be read.
+async fn content_hash_at(node: &Node, topic_id: u32, position: Option<(u32, u64)>) -> Option<u64> {
+    let (queue_id, offset) = position?;
+    let entry = node.index_entry(topic_id, queue_id, offset).await?;
+    node.read_one(&entry).await.ok().map(|record| command::content_hash(&record))
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmq_proto::raftmq as wire;
+
+    use super::*;
+    use crate::broker::assemble_alone;
+    use crate::call::Call;
+    use crate::call::Caller;
+    use crate::produce::SendMessages;
+    use crate::state::command::Command;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn copies_with_one_id_keep_their_order_and_are_stored_once() {
+        let (node, raft, _directory) = assemble_alone().await;
+        node.until_leading().await;
+        let topic =
+            wire::CreateTopic { name: "t".to_owned(), queue_count: 3, ..Default::default() };
+        node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
+        let send = async |queue_id: u32, ids: [&str; 3]| {
+            let copy = |(offset, id): (usize, &str)| {
+                let properties = [(COPY_OF.to_owned(), format!("b:{queue_id}:{offset}"))].into();
+                let (topic, message_id, body) = ("t".to_owned(), id.to_owned(), "x".into());
+                Record::new(wire::Message {
+                    topic,
+                    message_id,
+                    body,
+                    properties,
+                    ..Default::default()
+                })
+            };
+            let messages = ids.into_iter().enumerate().map(copy).collect();
+            let send = SendMessages { topic: "t".to_owned(), messages, queue_id: Some(queue_id) };
+            let stored = send.carry_out(&node, &Caller::for_test(&node)).await.unwrap();
+            assert_eq!(Vec::from_iter(stored.iter().map(|it| it.offset)), [0, 1, 2], "{ids:?}");
+        };
+        // The second round repeats the requests.
+        for _ in 0..2 {
+            tokio::join!(send(0, ["same", "same", "a"]), send(1, ["same", "b", "c"]));
+            send(2, ["a", "d", "e"]).await;
+        }
+        assert!(node.copies.lock().is_empty());
+        raft.shutdown().await;
+    }
+}
