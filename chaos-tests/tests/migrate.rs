@@ -120,6 +120,12 @@ async fn a_topic_moves_with_its_groups_and_back() -> anyhow::Result<()> {
     before.consumer("reader", "readers", "orders", json!({})).await?;
     before.until_events("reader", CONSUMED).await?;
     before.ask("stop", "reader", json!({})).await?;
+    // RocketMQ keeps the offsets of a group that is deleted.
+    before.consumer("gone", "gone", "orders", json!({})).await?;
+    before.until_events("gone", CONSUMED).await?;
+    before.ask("stop", "gone", json!({})).await?;
+    let delete = ["deleteSubGroup", "-c", "DefaultCluster", "-g", "gone", "-r", "false"];
+    before.ask("mqadmin", "mqadmin", json!({ "args": delete })).await?;
     send(&before, "orders", CONSUMED..SENT).await?;
 
     // It dies, and begins again: nothing is missing, and nothing there twice.
@@ -175,9 +181,24 @@ async fn a_topic_moves_with_its_groups_and_back() -> anyhow::Result<()> {
     // The way back.
     new.create(&["back".to_owned()], &[]).await?;
     send(&after, "back", 0..CONSUMED).await?;
+    new.create(&[], &["returning".to_owned()]).await?;
+    after.consumer("back", "returning", "back", json!({})).await?;
+    after.until_events("back", CONSUMED).await?;
+    after.ask("stop", "back", json!({})).await?;
+    until("the last offsets of the group", COPY_LIMIT, async || {
+        ensure!(new.unconsumed("returning").await? == 0, "messages are left to consume");
+        Ok(())
+    })
+    .await?;
+    send(&after, "back", CONSUMED..2 * CONSUMED).await?;
     migrated(&new.endpoint(), &old.name_server, "back").await?;
-    before.consumer("back", "others", "back", json!({})).await?;
-    before.until_events("back", CONSUMED).await?;
+    before.consumer("back", "returning", "back", json!({})).await?;
+    let events = before.until_events("back", CONSUMED).await?;
+    let first = bodies(&events).into_iter().filter_map(|body| body.split(' ').next()?.parse().ok());
+    ensure!(
+        first.collect::<BTreeSet<usize>>() == (CONSUMED..2 * CONSUMED).collect(),
+        "others came"
+    );
     Ok(())
 }
 

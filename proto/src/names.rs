@@ -40,6 +40,10 @@ pub const TOOLS_GROUP: &str = "TOOLS_CONSUMER";
 /// behind it, with blanks between them, the same of what that was copied from itself.
 pub const COPY_OF: &str = "RAFTMQ_COPY_OF";
 
+/// The property in which a copy has the creation time of its original, in milliseconds since 1970: a batch has only one for
+/// all its messages. Brokers remove it.
+pub const COPY_BORN_MS: &str = "RAFTMQ_BORN_MS";
+
 /// Header of gRPC clients with their namespace. Some name it there alone.
 pub const NAMESPACE_HEADER: &str = "x-mq-namespace";
 

@@ -73,6 +73,7 @@ pub(super) fn from_client(sent: Sent<'_>) -> Record {
         Some(Due::After(after_ms)) => (Some(clock::now_ms().saturating_add(after_ms)), after_ms),
     };
     take("WAIT");
+    let born_ms = take(names::COPY_BORN_MS).and_then(|text| text.parse().ok());
     let mut message = wire::Message {
         topic,
         message_id: take("UNIQ_KEY").unwrap_or_else(|| sent.id.to_string()),
@@ -87,7 +88,7 @@ pub(super) fn from_client(sent: Sent<'_>) -> Record {
         deliver_at_ms,
         deliver_after_ms,
         check_after_ms: check_after_s.map_or(0, |seconds: u64| seconds.saturating_mul(1000)),
-        born_ms: sent.born_ms,
+        born_ms: born_ms.filter(|it| (1..=TIME_MS_MAX).contains(it)).or(sent.born_ms),
         born_host: sent.client.to_owned(),
         store_host: sent.node.to_owned(),
         trace_context: None,

@@ -36,6 +36,8 @@ Move a topic's consumers first and its producers after them: docs/migrate-from-r
 
 /// Time between two reports, and between two looks at the groups' offsets.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// Reports in a row with errors and without progress, after which `--once` gives up.
+const STUCK_REPORTS_MAX: u32 = 12;
 
 /// Copy topics, groups, messages and offsets from RocketMQ, or back.
 #[derive(Args)]
@@ -52,7 +54,7 @@ pub struct MigrateArgs {
     /// Topics to copy [default: all]
     topics: Vec<String>,
 
-    /// End when everything is copied, offsets included
+    /// End when everything is copied, offsets included; fail after a minute with errors and without progress
     #[arg(long)]
     once: bool,
 
@@ -141,6 +143,7 @@ impl Migration {
     }
 
     async fn report(&mut self, once: bool, output: OutputArgs) -> Result<(), Failure> {
+        let (mut copied_before, mut stuck_count) = (0, 0);
         loop {
             tokio::time::sleep(REPORT_INTERVAL).await;
             let looked = self.look().await;
@@ -149,11 +152,14 @@ impl Migration {
             }
             let (from, to) = (&self.from, &self.to);
             let mut is_done = looked.is_ok();
+            let (mut copied, mut trouble) = (0, looked.err().map(|error| error.to_string()));
             for topic in &self.topics {
                 let report = topic.report(from, to).await;
                 is_done &=
                     topic.queues.is_err() || report.left == Some(0) && report.trouble.is_none();
                 output.report(&report, text)?;
+                copied += report.copied;
+                trouble = trouble.or(report.trouble.map(|text| format!("{}: {text}", topic.name)));
             }
             // The copy does not depend on it.
             if let Ok(Some(waiting)) = waiting::count(from).await {
@@ -161,6 +167,13 @@ impl Migration {
             }
             if is_done && once {
                 return Ok(self.check()?);
+            }
+            let is_stuck = trouble.is_some() && copied == copied_before;
+            (copied_before, stuck_count) = (copied, if is_stuck { stuck_count + 1 } else { 0 });
+            if let Some(trouble) = trouble.filter(|_| once && stuck_count >= STUCK_REPORTS_MAX) {
+                return Err(
+                    CallError::Impossible(format!("the copy does not proceed: {trouble}")).into()
+                );
             }
         }
     }

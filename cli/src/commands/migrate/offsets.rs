@@ -43,11 +43,21 @@ pub async fn copy(
     groups.sort_unstable();
     groups.dedup();
     groups.retain(|group| !settings::is_own_group(group));
+    let mut count = 0;
     for group in &groups {
-        let copied = copy_group(from, to, topic, group, queues).await;
-        trouble = trouble.or(copied.err());
+        match copy_group(from, to, topic, group, queues).await {
+            Ok(()) => count += 1,
+            // RocketMQ keeps the offsets of a group that was deleted.
+            Err(error)
+                if error.is(codes::SUBSCRIPTION_GROUP_NOT_EXIST)
+                    && !settings::groups_of_applications(from).await?.contains_key(group) =>
+            {
+                ()
+            }
+            Err(error) => trouble = trouble.or(Some(error)),
+        }
     }
-    trouble.map_or(Ok(groups.len()), Err)
+    trouble.map_or(Ok(count), Err)
 }
 
 /// A group with members in the new cluster has moved: its offsets are left alone, and what it is to try again follows

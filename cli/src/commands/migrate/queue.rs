@@ -13,6 +13,7 @@ use crate::classic::Cluster;
 use crate::classic::Queue;
 use parking_lot::Mutex;
 use raftmq_proto::limits::PROPERTY_BYTES_MAX;
+use raftmq_proto::names::COPY_BORN_MS;
 use raftmq_proto::names::COPY_OF;
 use raftmq_proto::names::TOOLS_GROUP;
 use raftmq_proto::remoting::Frame;
@@ -206,10 +207,6 @@ impl QueueCopy {
         }
         let end = bound(&self.to, &self.topic, &self.target, codes::GET_MAX_OFFSET).await?;
         let begin = bound(&self.to, &self.topic, &self.target, codes::GET_MIN_OFFSET).await?;
-        if end > 0 && begin == end && self.progress.lock().shift.is_some() {
-            // Retention has deleted all copies. One that was under way when the connection broke would still be there.
-            return Ok(());
-        }
         let mut from = end;
         while from > begin && (is_mixed || end - from < LOOK_BACK_MAX) {
             let until = from;
@@ -233,10 +230,15 @@ impl QueueCopy {
                 return Ok(());
             }
         }
+        if end > 0 && self.progress.lock().shift.is_some() {
+            // Retention has deleted the copies, or producers have sent much since. One that was under way when the
+            // connection broke would have been found.
+            return Ok(());
+        }
         if end > 0 && !is_mixed {
             return Err(CallError::Impossible(format!(
-                "queue {} of broker {} has messages, and none of the last is a copy from here: delete the topic, or \
-                 copy to another cluster",
+                "queue {} of broker {} has messages, and none of the last is a copy from here. If its producers \
+                 have moved already, the copy cannot begin again; otherwise copy into a topic that is empty",
                 self.target.id, self.target.broker
             )));
         }
@@ -338,14 +340,18 @@ impl QueueCopy {
     fn copy_of(&self, record: &Record) -> Batched {
         let mut properties: BTreeMap<_, _> = properties::parse(&record.properties);
         let earlier = properties.remove(COPY_OF).map_or(String::new(), |it| format!(" {it}"));
+        // A copy in a RocketMQ still has it.
+        let born_ms = properties.remove(COPY_BORN_MS).unwrap_or_else(|| record.born_ms.to_string());
         properties.retain(|name, _| !DONE.contains(&name.as_str()));
         let own = properties.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         let mut text = properties::to_text(own);
         let origin = format!("{}:{}{earlier}", self.source_name, record.queue_offset);
         let origin = properties::to_text([(COPY_OF, origin.as_str())]);
-        // Without it a copy that begins again right after this message stores it twice.
-        if text.len() + origin.len() <= PROPERTY_BYTES_MAX {
-            text += &origin;
+        // Without the first, a copy that begins again right after this message stores it twice.
+        for added in [origin, properties::to_text([(COPY_BORN_MS, born_ms.as_str())])] {
+            if text.len() + added.len() <= PROPERTY_BYTES_MAX {
+                text += &added;
+            }
         }
         Batched { flag: record.flag, body: record.body.clone(), properties: text }
     }
@@ -438,15 +444,17 @@ mod tests {
     use super::*;
     use crate::classic::tests::cluster;
 
-    /// Its broker takes neither batches nor compressed messages. A replica is away, and the queue empty.
-    async fn copy() -> QueueCopy {
-        let cluster = cluster(|request| match (request.code, request.text("f")) {
+    /// Its broker takes neither batches nor compressed messages. A replica is away. The queue ends at 7, and has no copies.
+    async fn copy(min_offset: i64) -> QueueCopy {
+        let cluster = cluster(move |request| match (request.code, request.text("f")) {
             (codes::SEND_MESSAGE_V2, "0") => {
                 request.response(codes::SLAVE_NOT_AVAILABLE).with("queueOffset", 7)
             }
-            (codes::GET_MIN_OFFSET | codes::GET_MAX_OFFSET, _) => {
-                request.response(codes::SUCCESS).with("offset", 7)
+            (codes::GET_MIN_OFFSET, _) => {
+                request.response(codes::SUCCESS).with("offset", min_offset)
             }
+            (codes::GET_MAX_OFFSET, _) => request.response(codes::SUCCESS).with("offset", 7),
+            (codes::PULL_MESSAGE, _) => request.response(codes::SUCCESS),
             _ => request.refusal(codes::MESSAGE_ILLEGAL, String::new()),
         });
         let cluster = Arc::new(cluster.await);
@@ -455,16 +463,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_copy_goes_on_when_retention_has_deleted_everything_before() {
-        let copy = copy().await;
-        *copy.progress.lock() = Progress { next: 5, shift: Some(2), ..Progress::default() };
-        copy.begin().await.unwrap();
-        assert_eq!(copy.progress.lock().next, 5);
+    async fn a_copy_goes_on_when_its_last_message_is_deleted_or_far_behind_those_of_producers() {
+        for min_offset in [7, 0] {
+            let copy = copy(min_offset).await;
+            *copy.progress.lock() = Progress { next: 5, shift: Some(2), ..Progress::default() };
+            copy.begin().await.unwrap();
+            assert_eq!(copy.progress.lock().next, 5);
+        }
     }
 
     #[tokio::test]
     async fn a_body_that_is_large_or_cannot_be_decompressed_does_not_end_the_copy() {
-        let copy = copy().await;
+        let copy = copy(7).await;
         let damaged = Record {
             queue_id: 0,
             flag: 0,
