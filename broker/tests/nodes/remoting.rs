@@ -564,6 +564,27 @@ async fn a_member_that_has_not_committed_is_told_of_a_reset() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_reset_that_is_not_forced_skips_no_message() {
+    let (_cluster, mut tool) = start().await;
+    tool.send("t", &[], "x").await;
+    for (time, force, code) in [
+        ("0", "true", codes::SUCCESS),
+        ("-1", "false", codes::SYSTEM_ERROR),
+        ("-1", "true", codes::SUCCESS),
+        ("0", "false", codes::SUCCESS),
+    ] {
+        let fields = [
+            ("topic", "t".into()),
+            ("group", "g".into()),
+            ("timestamp", time.into()),
+            ("isForce", force.into()),
+        ];
+        let reset = tool.ask(codes::INVOKE_BROKER_TO_RESET_OFFSET, &fields, "").await;
+        assert_eq!(reset.code, code, "{time}, {force}: {}", reset.remark);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_ends_whose_topic_is_named_without_the_namespace() {
     let (cluster, mut client) = start().await;
     cluster.create("space%t", "space%g").await;

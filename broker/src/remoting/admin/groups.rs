@@ -362,13 +362,19 @@ pub(super) async fn reset(
         to: Some(to),
         ..Default::default()
     };
-    if one.is_none() && asked.number > 0 {
+    let only_back = request.text("isForce") == "false";
+    if one.is_none() && (asked.number > 0 || only_back) {
         let look = wire::ResetOffsetRequest { dry_run: true, ..reset.clone() };
         let queues =
             admin(session, caller).reset_offset(Request::new(look)).await?.into_inner().queues;
+        if only_back && queues.iter().any(|it| it.to_offset > it.from_offset) {
+            return Err(malformed(
+                "the reset would skip messages: choose an earlier time, or force it (-f true)",
+            ));
+        }
         let is_there =
             |it: &wire::ResetQueue| it.from_offset == it.to_offset && it.inflight_count == 0;
-        reset.dry_run = queues.iter().all(is_there);
+        reset.dry_run = asked.number > 0 && queues.iter().all(is_there);
     }
     let queues =
         admin(session, caller).reset_offset(Request::new(reset)).await?.into_inner().queues;
