@@ -285,14 +285,19 @@ fn old(node: &Node, mut waiting: Waiting) -> (Old, Waiting) {
     };
     // Closed while the clock was ahead, maybe by years: it goes with the next one.
     let is_misdated = |closed_at: SystemTime| closed_at > now;
-    // What is too much for the disks goes to the object store. It is only deleted when that fails and sends are refused.
+    // What is too much for the disks goes to the object store. When that fails and sends are refused, what was consumed
+    // is deleted.
     let moves = tiering::is_on(node)
         && (node.raft.tier_write_failure().is_none() || node.room.takes_none().is_none());
     let (mut total, mut missing) = match moves {
         true => (0, 0),
         false => (node.raft.log().disk_bytes(), node.room.missing_bytes()),
     };
-    let is_short = missing > 0 || (config.retention_bytes > 0 && total > config.retention_bytes);
+    // To delete a segment on the disks also deletes all in the object store, which are older, consumed or not.
+    let is_tiered = tiering::is_on(node) || node.raft.store().remote_end() > 0;
+    let is_too_much =
+        |total| !is_tiered && config.retention_bytes > 0 && total > config.retention_bytes;
+    let is_short = missing > 0 || is_too_much(total);
     if is_short && waiting.valid_until.is_none_or(|until| time::Instant::now() >= until) {
         waiting = Waiting::count(node);
     }
@@ -310,7 +315,7 @@ fn old(node: &Node, mut waiting: Waiting) -> (Old, Waiting) {
     });
     for (range, segment) in node.raft.log().closed_segments() {
         let too_old = is_too_old(segment.closed_at);
-        let too_much = config.retention_bytes > 0 && total > config.retention_bytes;
+        let too_much = is_too_much(total);
         let makes_room = missing > 0 && range.end <= consumed;
         // To write anew what is kept gains nothing where that is nearly all there is.
         let is_worth_it = range.end <= kept_from || total / 4 * 3 >= kept;

@@ -161,6 +161,30 @@ async fn a_replaced_node_reads_old_messages_from_the_store_and_its_loss_costs_no
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_log_that_is_too_large_and_cannot_move_deletes_nothing_in_the_store() {
+    let place = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::start_with(1, |config| {
+        tiered(config, place.path());
+        config.retention_bytes = 256 << 10;
+        config.retention_interval = Duration::from_millis(5);
+    })
+    .await;
+    for topic in ["t", "new"] {
+        cluster.create(topic, "g").await;
+    }
+    send(&cluster, "t", MESSAGES).await;
+    wait_for("closed segments are in the store only", async || has_moved_all(&cluster, 0)).await;
+    cluster.stop_node(0).await;
+    let tier_to = cluster.configs[0].tier_to.take();
+    cluster.start_node(0).await;
+    send(&cluster, "new", 3 * MESSAGES).await;
+    cluster.stop_node(0).await;
+    cluster.configs[0].tier_to = tier_to;
+    cluster.start_node(0).await;
+    receive_all(&cluster, "t", "g", MESSAGES).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn nodes_that_do_not_share_a_store_keep_their_own_copies() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start_with(3, |config| {
