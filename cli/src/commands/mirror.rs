@@ -210,9 +210,10 @@ impl Topic {
         self.refused = (!is_same).then(|| {
             format!(
                 "topic {name} has {} new queues in one cluster and {} in the other, which are not copied: give it the same \
-                 number in both with `raftmq topic update {name} --queues`",
+                 number in both with `raftmq topic update {} --queues N`",
                 here.len(),
-                there.len()
+                there.len(),
+                raftmq_proto::names::quoted(name)
             )
         });
         if is_same {

@@ -98,10 +98,13 @@ pub(super) async fn finish(config: &RaftConfig, log: &CommitLog, group_id: u64) 
     }
     // First, since they count again without the request.
     fs::File::open(directory)?.sync_all()?;
+    let origin = fs::read(directory.join(REQUEST))?;
     fs::rename(directory.join(REQUEST), directory.join(format!("group-{group_id:016x}")))?;
     fs::File::open(directory)?.sync_all()?;
     tracing::warn!(
+        target: "audit",
         group_id = format!("{group_id:016x}"),
+        origin = String::from_utf8_lossy(&origin).trim(),
         ?last,
         "this node begins a new group with the data of another one"
     );
