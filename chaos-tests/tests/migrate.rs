@@ -121,11 +121,14 @@ async fn a_topic_moves_with_its_groups_and_back() -> anyhow::Result<()> {
     before.until_events("reader", CONSUMED).await?;
     before.ask("stop", "reader", json!({})).await?;
     // RocketMQ keeps the offsets of a group that is deleted.
-    before.consumer("gone", "gone", "orders", json!({})).await?;
-    before.until_events("gone", CONSUMED).await?;
-    before.ask("stop", "gone", json!({})).await?;
-    let delete = ["deleteSubGroup", "-c", "DefaultCluster", "-g", "gone", "-r", "false"];
-    before.ask("mqadmin", "mqadmin", json!({ "args": delete })).await?;
+    for command in [
+        "updateSubGroup -c DefaultCluster -g gone",
+        "cloneGroupOffset -s readers -d gone -t orders",
+        "deleteSubGroup -c DefaultCluster -g gone",
+    ] {
+        let args = Vec::from_iter(command.split(' '));
+        before.ask("mqadmin", "mqadmin", json!({ "args": args })).await?;
+    }
     send(&before, "orders", CONSUMED..SENT).await?;
 
     // It dies, and begins again: nothing is missing, and nothing there twice.

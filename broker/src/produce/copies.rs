@@ -11,6 +11,7 @@ use crate::log::Record;
 use crate::node::Node;
 use crate::state::command;
 use crate::state::command::NewMessage;
+use crate::state::command::Release;
 use crate::state::finding;
 
 /// Message ids that other copies cannot have while this is held.
@@ -51,18 +52,25 @@ pub(super) async fn separate<'a>(
         })
     };
     let claims = Vec::from_iter(records.iter().zip(&hashes).map(&mut claim));
-    let ids = Vec::from_iter(messages.iter().map(|message| message.message_id.clone()));
+    let own_id = |at: usize| format!("{}-{:x}", records[at].message_id, hashes[at]);
+    let ids =
+        Vec::from_iter((0..records.len()).map(|at| [records[at].message_id.clone(), own_id(at)]));
     let now_ms = node.state.read().time_ms;
     let find = move |store: &StateStore| {
-        Vec::from_iter(ids.iter().map(|id| finding::in_window(store, topic_id, id, now_ms)))
+        let find = |id: String| finding::in_window(store, topic_id, id.as_bytes(), now_ms);
+        Vec::from_iter(ids.into_iter().map(|ids| ids.map(find)))
     };
-    for (at, stored) in node.raft.look_up(find).await.into_iter().enumerate() {
-        let first = match stored {
+    for (at, [with_id, with_own_id]) in node.raft.look_up(find).await.into_iter().enumerate() {
+        // An application has sent a copy on, as a message that waits.
+        if messages[at].release != Release::AtOnce {
+            continue;
+        }
+        let first = match with_id {
             Some(stored) => content_hash_at(node, topic_id, stored.position).await,
             None => Some(claims[at]),
         };
-        if first != Some(hashes[at]) {
-            messages[at].message_id = format!("{}-{:x}", records[at].message_id, hashes[at]).into();
+        if first != Some(hashes[at]) || with_own_id.is_some() {
+            messages[at].message_id = own_id(at).into();
         }
     }
     claimed

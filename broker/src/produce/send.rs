@@ -139,12 +139,10 @@ impl Call for SendMessages {
             ),
             false => None,
         };
-        // What was stored under another id is a repetition of itself.
-        let is_separated = claimed.is_some();
         let mut sent = store(node, topic_id, messages).await?;
         drop(claimed);
         let mut new_ids = BTreeMap::new();
-        if self.queue_id.is_some() && !is_separated && sent.iter().any(|sent| sent.repeated) {
+        if self.queue_id.is_some() && sent.iter().any(|sent| sent.repeated) {
             new_ids = Box::pin(self.store_changed(node, &topic, &mut sent)).await?;
         }
         let repeated = sent.iter().filter(|sent| sent.repeated).count() as u64;

@@ -283,6 +283,7 @@ mod tests {
 
     use super::*;
     use crate::broker::assemble_alone;
+    use crate::consume::Pull;
     use crate::consume::Receive;
     use crate::lanes::Filter;
     use crate::produce::Recall;

@@ -47,17 +47,17 @@ pub async fn copy(
     for group in &groups {
         match copy_group(from, to, topic, group, queues).await {
             Ok(()) => count += 1,
-            // RocketMQ keeps the offsets of a group that was deleted.
-            Err(error)
-                if error.is(codes::SUBSCRIPTION_GROUP_NOT_EXIST)
-                    && !settings::groups_of_applications(from).await?.contains_key(group) =>
-            {
-                ()
-            }
+            Err(error) if was_deleted(from, group, &error).await => {}
             Err(error) => trouble = trouble.or(Some(error)),
         }
     }
     trouble.map_or(Ok(count), Err)
+}
+
+/// Whether the new cluster lacks a group because the old one does: RocketMQ keeps the offsets of a group that was deleted.
+async fn was_deleted(from: &Cluster, group: &str, error: &CallError) -> bool {
+    error.is(codes::SUBSCRIPTION_GROUP_NOT_EXIST)
+        && settings::groups_of_applications(from).await.is_ok_and(|all| !all.contains_key(group))
 }
 
 /// A group with members in the new cluster has moved: its offsets are left alone, and what it is to try again follows
