@@ -356,8 +356,14 @@ fn check_transaction(session: &Session, transaction_id: &str, message: Record) -
     let stored_ms = message.born_ms.unwrap_or(0);
     let placed = Placed { message, queue_id: 0, offset: 0, stored_ms, is_dead_letter: false };
     let physical_offset = PhysicalOffset::new(topic_id, 0, 0).number();
-    let mut body = Vec::new();
-    super::consume::encode(session, &topic, topic_id, &placed, &mut body);
+    let (mut half, mut body) =
+        (super::consume::record(session, &topic, topic_id, &placed), Vec::new());
+    if placed.message.message_id != transaction_id {
+        // Go answers with this id, and not with that in the header. In a message object that was filled again, it is still
+        // that of the previous transaction.
+        super::message::add_property(&mut half.properties, "__transactionId__", transaction_id);
+    }
+    half.encode(&mut body);
     let request = Frame::request(codes::CHECK_TRANSACTION_STATE)
         .with("topic", &topic)
         .with("tranStateTableOffset", 0)

@@ -652,7 +652,10 @@ fn has_small_answer(code: i32) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use raftmq_proto::raftmq as wire;
+    use raftmq_proto::remoting::properties;
     use raftmq_proto::remoting::record::Batched;
+    use raftmq_proto::remoting::record::Record;
     use raftmq_proto::remoting::record::encode_batch;
 
     use super::*;
@@ -661,6 +664,7 @@ mod tests {
     use crate::node::Node;
     use crate::node::clients::ClientKind;
     use crate::node::clients::profile;
+    use crate::node::notices::Notice;
 
     fn session(node: &Node) -> Session {
         let address = SocketAddr::from(([127, 0, 0, 1], 1));
@@ -738,6 +742,24 @@ mod tests {
             let answer = session(&node).answer(request, Turn::default()).await;
             assert_eq!(answer.is_some(), is_answered, "{language}");
         }
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_check_of_a_transaction_in_a_reused_message_object_has_its_own_id() {
+        let (node, raft, _directory) = assemble_alone().await;
+        let half = wire::Message {
+            topic: "t".to_owned(),
+            message_id: "one".to_owned(),
+            properties: [("__transactionId__".to_owned(), "one".to_owned())].into(),
+            ..Default::default()
+        };
+        let (transaction_id, message) =
+            ("one-2".to_owned(), Box::new(crate::log::Record::new(half)));
+        let check =
+            members::notice(&session(&node), Notice::CheckTransaction { transaction_id, message });
+        let half = Record::decode_all(check.unwrap().body).unwrap();
+        assert_eq!(properties::parse(&half[0].properties)["__transactionId__"], "one-2");
         raft.shutdown().await;
     }
 
