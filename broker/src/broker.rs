@@ -80,7 +80,7 @@ const RESETS_MAX: usize = 100;
 const QUESTION_BYTES_MAX: usize = 4 << 10;
 /// How far below its port the "VIP channel" of a classic broker is, which older clients may be told to use.
 const VIP_PORT_DISTANCE: u32 = 2;
-/// How long a stopping node goes on answering what is under way.
+/// How long a stopping node keeps answering requests in progress.
 const DRAIN: Duration = Duration::from_secs(5);
 
 /// Why a node could not start.
@@ -134,7 +134,7 @@ impl Broker {
         let host = config.client_advertise.rsplit_once(':').map_or("", |(host, _)| host);
         let tls = config.tls.load(&[host.to_owned()], config.plaintext)?;
         let on_fatal: FatalHandler = Arc::new(|error| {
-            // After a failed write the page cache cannot be trusted; the others go on without this node.
+            // After a failed write the page cache cannot be trusted; the others continue without this node.
             end_process(&format!("this node cannot go on with its data: {error}"));
         });
         let machine = |applier| Box::new(applier) as Box<dyn Apply>;
@@ -224,7 +224,7 @@ impl Broker {
         let _ = leadership.wait_for(|now| *now != Leadership::None).await;
     }
 
-    /// Resolves when the node has ended by itself, with the reason. The process must end then.
+    /// Resolves with the reason when the node has stopped on its own. The process must end then.
     pub async fn failed(&self) -> RaftEnd {
         self.node.raft.failed().await
     }

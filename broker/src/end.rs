@@ -1,4 +1,4 @@
-//! The end of a process that must not go on.
+//! Terminates a process that must not continue.
 
 use std::sync::OnceLock;
 
@@ -14,7 +14,7 @@ pub fn flush_log_at_end(flush_log: fn()) {
     let _first = FLUSH_LOG.set(flush_log);
 }
 
-/// Ends the process at once, with exit code 70. The rest of the group goes on, and whoever supervises
+/// Ends the process at once, with exit code 70. The rest of the group keeps running, and whoever supervises
 /// this process starts it again.
 ///
 /// Without what runs at an ordinary exit: that would take RocksDB apart while other threads are in it,

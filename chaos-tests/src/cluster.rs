@@ -218,7 +218,7 @@ impl Cluster {
         self.name_servers[number].start()
     }
 
-    /// Forgets a broker's process that has ended by itself, and returns how. `None`: it runs.
+    /// Forgets a broker's process that has exited on its own, and returns how. `None`: it runs.
     pub fn ended(&mut self, broker: usize) -> anyhow::Result<Option<std::process::ExitStatus>> {
         let Some(process) = &mut self.brokers[broker].process else { return Ok(None) };
         let status = process.exit_status()?;

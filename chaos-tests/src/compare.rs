@@ -123,7 +123,7 @@ impl Fault {
         }
     }
 
-    /// Until the processes go on.
+    /// Time until the processes resume.
     fn hold(self) -> Duration {
         let seconds = match self {
             // Longer than any of the clusters needs to detect the failure: the gap then measures the failover, not the

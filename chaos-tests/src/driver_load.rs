@@ -3,7 +3,7 @@
 //! Each producer and consumer is a process of its own, and nothing here can tell what certainly had no effect: a send
 //! that was not acknowledged is unknown.
 //!
-//! Of a push consumer nobody knows when it asked, and it acknowledges by itself: its deliveries began at any time since
+//! Of a push consumer nobody knows when it asked, and it acknowledges automatically: its deliveries began at any time since
 //! its start, and the outcome of its acknowledgements is unknown.
 
 use std::collections::{HashMap, HashSet};
@@ -91,7 +91,7 @@ impl Sender {
 }
 
 impl Producer {
-    /// Starts it. Returns when a first send has succeeded; it goes on with `rate` messages a second.
+    /// Starts it. Returns when a first send has succeeded; the producer continues at `rate` messages a second.
     pub async fn start(
         client: Client,
         directory: &Path,
@@ -260,7 +260,7 @@ fn ensure_once(events: &[Value]) -> anyhow::Result<()> {
 
 /// Members that read in order pass over nothing, and no two hold the lock of a queue.
 ///
-/// Two that do take turns, and each goes on where it stopped itself. After a lost commit, a member that gets a queue back
+/// Two that do take turns, and each resumes at its own last position. After a lost commit, a member that gets a queue back
 /// does that, too, but not three times in a row.
 pub fn ensure_one_reader(events: &[Value]) -> anyhow::Result<()> {
     let mut queues: HashMap<&str, (&str, u64, u32)> = HashMap::new();
@@ -325,7 +325,7 @@ fn received(topic: &str, group: &str, started_ns: u64, event: &Value) -> [Foreig
     [received, acknowledged]
 }
 
-/// Goes on through whatever happens to the brokers.
+/// Keeps receiving, whatever happens to the brokers.
 async fn receive(driver: Arc<Driver>) {
     while driver.ensure_alive().is_ok() {
         if driver.take(CONSUMER, BATCH).await.is_err() {

@@ -82,7 +82,7 @@ impl Process {
         self.child.id()
     }
 
-    /// Waits until it ends by itself.
+    /// Waits until the process exits on its own.
     pub async fn ended(&mut self, limit: Duration) -> anyhow::Result<ExitStatus> {
         let begin = Instant::now();
         loop {

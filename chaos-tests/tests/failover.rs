@@ -17,7 +17,7 @@ use raftmq_chaos_tests::{paths, until};
 
 const KILL: &str = "leader killed";
 const KILLS: usize = 10;
-/// Sends a second of each client. Six clients at 100 keep two cores busy by themselves: then the test measures how
+/// Sends a second of each client. Six clients at 100 are enough to keep two cores busy: then the test measures how
 /// long they wait for a processor.
 const RATE: u32 = 40;
 /// How long a killed broker stays away.
@@ -32,7 +32,7 @@ const WHOLE_FOR_A_ROUTE: Duration = Duration::from_secs(35);
 /// For everything that is left, on a machine with other work.
 const DRAIN_LIMIT: Duration = Duration::from_secs(300);
 
-/// Failed sends of about 6,000 that the test lets pass. What is aimed at is none; on a machine that does other work the
+/// Failed sends of about 6,000 that the test lets pass. The goal is zero; on a machine that does other work the
 /// client may itself run out of its time. Node puts brokers aside forever, and now and then has only the dying one left.
 fn failed_sends_max(client: Client) -> usize {
     match client {

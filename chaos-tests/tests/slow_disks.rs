@@ -93,7 +93,7 @@ async fn old_messages_on_a_slow_disk_hold_up_no_other_client() -> anyhow::Result
     let brokers = group.cluster.client_addresses();
     let options = ProducerOptions::new(brokers.clone(), "t");
     let producer = Producer::start(options.clone()).await?;
-    // One after the other, so that each has to be read by itself.
+    // One after the other, so that each has to be read separately.
     for _ in 0..300 {
         producer.send(&OutgoingMessage::new("x")).await?;
     }

@@ -67,7 +67,7 @@ const KEPT: [&str; 3] = ["audit", "raftmq_broker::end", module_path!()];
 /// Targets of warnings that openraft repeats many times a second while a node is down. The leader logs that once itself.
 const REPEATED: [&str; 2] =
     ["openraft::core::heartbeat::worker", "openraft::engine::handler::replication_handler"];
-/// Target of the errors with which openraft answers each call after it has stopped: other nodes go on calling.
+/// Target of the errors with which openraft answers each call after it has stopped: other nodes keep calling.
 const STOPPED: &str = "openraft::raft::raft_inner";
 
 /// What this process logs.

@@ -47,7 +47,7 @@ impl OutputArgs {
         print(&self.line(value, text)?)
     }
 
-    /// The same for a command that has more to do than to print: it goes on when nobody reads any more.
+    /// The same for a command that has more to do than to print: it continues when the reader is gone.
     pub fn report<T: Serialize>(
         self,
         value: &T,

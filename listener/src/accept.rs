@@ -137,7 +137,7 @@ impl Listener {
             classic: self.classic,
             ready,
         };
-        // Ends by itself: the channel closes when the stream is dropped.
+        // The task ends automatically: the channel closes when the stream is dropped.
         tokio::spawn(Arc::new(acceptor).run(self.tcp));
         Incoming { receiver }
     }

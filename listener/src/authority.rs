@@ -82,7 +82,7 @@ impl Authority {
     /// For a broker or name server that clients know by `names`: hosts or IP addresses.
     ///
     /// # Errors
-    /// A name that cannot stand in a certificate.
+    /// A name that is not valid in a certificate.
     pub fn node(&self, names: &[String]) -> Result<Issued, TlsError> {
         let mut params = CertificateParams::new([&[NODE_NAME.to_owned()], names].concat())?;
         name(&mut params, NODE_NAME, CERTIFICATE_LASTS);

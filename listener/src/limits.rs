@@ -10,7 +10,7 @@ use std::time::Duration;
 pub struct Limits {
     /// Connections open at once. Each costs a file descriptor and some 50 KiB of buffers. When all
     /// places are taken, the oldest connection makes room for which [`crate::Caller::keep`] was not
-    /// called, or the oldest without a call under way; when there is none, newcomers are refused.
+    /// called, or the oldest without a call under way; if neither exists, newcomers are refused.
     pub connections_max: usize,
     /// How long a client may take to say what it wants. One across the world needs less than a second.
     pub silence_max: Duration,

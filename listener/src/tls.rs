@@ -109,7 +109,7 @@ struct Inner {
 
 /// What is made of the files.
 struct Settings {
-    /// What stands in them.
+    /// The contents of the files.
     files: Vec<Vec<u8>>,
     /// For ports that ask for no certificate.
     clients: Arc<ServerConfig>,
@@ -118,7 +118,7 @@ struct Settings {
 
 /// For those who know each other.
 struct Ours {
-    /// For ports that ask for a certificate, and go on without.
+    /// For ports that ask for a certificate but do not require one.
     asking: Arc<ServerConfig>,
     /// For those that do not.
     demanding: Arc<ServerConfig>,

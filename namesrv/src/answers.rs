@@ -47,7 +47,7 @@ impl Default for Answers {
 }
 
 impl Answers {
-    /// `None`: there is no room for so many bytes, or none for this connection or its address.
+    /// `None`: there is no room for this many bytes, overall or for this connection or its address.
     pub(crate) fn hold(&self, connection: Option<SocketAddr>, bytes: usize) -> Option<Held> {
         let room = if bytes <= SMALL_BYTES_MAX { &self.small } else { &self.large };
         let held = room.begin(connection);

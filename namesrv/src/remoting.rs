@@ -128,7 +128,7 @@ fn answer(table: &RouteTable, request: &Frame, now: Instant) -> Frame {
                 Err(reason) => {
                     let code = match reason {
                         NoRoute::UnknownTopic => codes::TOPIC_NOT_EXIST,
-                        // Clients go on with the route that they have.
+                        // Clients keep using their current route.
                         NoRoute::NoGroup | NoRoute::Leaderless => codes::SYSTEM_ERROR,
                     };
                     request.refusal(code, reason.text(topic))
@@ -142,7 +142,7 @@ fn answer(table: &RouteTable, request: &Frame, now: Instant) -> Frame {
         }
         // Topics are forgotten when brokers no longer have them.
         codes::DELETE_TOPIC_IN_NAME_SERVER => request.response(codes::SUCCESS),
-        // Routes list the queues of all brokers in any case. `mqadmin deleteSubGroup` deletes such a value before it goes on to
+        // Routes list the queues of all brokers in any case. `mqadmin deleteSubGroup` deletes such a value before it handles
         // the dead letters.
         codes::PUT_KV_CONFIG | codes::DELETE_KV_CONFIG
             if request.text("namespace") == "ORDER_TOPIC_CONFIG" =>

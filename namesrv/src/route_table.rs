@@ -372,7 +372,7 @@ impl RouteTable {
         };
         let addresses: Vec<String> =
             owner.addresses.iter().filter(|address| !newcomer(address)).cloned().collect();
-        // A group that was made anew where the old one was need not wait.
+        // A group that was recreated where the old one was need not wait.
         let waits = !addresses.is_empty() && now < owner.heard + NAME_KEPT;
         (!waits).then_some(SilentOwner { group_id: owner.group_id, addresses })
     }
@@ -439,7 +439,7 @@ impl RouteTable {
     /// Those of a group that is being drained can only be read, if another group has the topic.
     ///
     /// # Errors
-    /// [`NoRoute`] when there is none.
+    /// [`NoRoute`] when no route exists.
     pub fn message_queues(
         &self,
         resource: &Resource,
@@ -480,7 +480,7 @@ impl RouteTable {
     /// for themselves are everywhere.
     ///
     /// # Errors
-    /// [`NoRoute`] when there is none.
+    /// [`NoRoute`] when no route exists.
     pub fn groups(&self, topic: &str, now: Instant) -> Result<Vec<(&GroupRoute, u32)>, NoRoute> {
         let cluster = topic.strip_suffix(names::REPLY_TOPIC_SUFFIX);
         let is_here = |name| self.live(now).any(|known| known.route.cluster == name);
@@ -500,7 +500,7 @@ impl RouteTable {
     /// Client addresses of the leaders of all groups that have the topic, sorted by group.
     ///
     /// # Errors
-    /// [`NoRoute`] when there is none.
+    /// [`NoRoute`] when no route exists.
     pub fn leaders(&self, resource: &Resource, now: Instant) -> Result<Vec<String>, NoRoute> {
         self.collect(&names::of(resource), now, |group, _| {
             let leads = |member: &&RouteMember| member.node_id == group.leader_id;
@@ -512,7 +512,7 @@ impl RouteTable {
     /// Client addresses of the members of each group that has the topic, the leader's first.
     ///
     /// # Errors
-    /// [`NoRoute`] when there is none.
+    /// [`NoRoute`] when no route exists.
     pub fn members(&self, resource: &Resource, now: Instant) -> Result<Vec<Vec<String>>, NoRoute> {
         self.collect(&names::of(resource), now, |group, _| vec![addresses(group)])
     }

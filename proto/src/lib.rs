@@ -44,7 +44,7 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 /// more than that the stream has failed.
 pub const CODE_TRAILER: &str = "x-mq-code";
 
-/// A header of a gRPC request. Empty: there is none.
+/// A header of a gRPC request. Empty if the header is missing.
 pub fn header<'a>(metadata: &'a MetadataMap, name: &str) -> &'a str {
     metadata.get(name).and_then(|value| value.to_str().ok()).unwrap_or("")
 }

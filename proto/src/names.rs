@@ -233,7 +233,7 @@ pub fn is_system_topic(name: &str) -> bool {
     name == TRACE_TOPIC || name.ends_with(REPLY_TOPIC_SUFFIX)
 }
 
-/// Whether the broker creates this topic by itself when a classic client needs it, whatever the configuration says.
+/// Whether the broker creates this topic automatically when a classic client needs it, whatever the configuration says.
 pub fn is_own_topic(name: &str) -> bool {
     is_system_topic(name) || group_of_topic(name).is_some_and(|group| consumer_group(group).is_ok())
 }

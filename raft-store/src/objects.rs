@@ -283,7 +283,7 @@ fn bucket(place: &str) -> io::Result<Kind> {
         // Each has a second name without the prefix, and `TOKEN` may be anybody's.
         PREFIXES.iter().any(|prefix| name.starts_with(prefix)).then_some((name, value))
     });
-    // `timeout` is for a whole request, and would be 30 s. `read_timeout` begins anew with each piece of the answer. The
+    // `timeout` is for a whole request, and would be 30 s. `read_timeout` restarts with each piece of the answer. The
     // first piece comes after everything that the request sends.
     let limits = [("timeout", Duration::from_secs(86_400)), ("read_timeout", PROGRESS_WITHIN)];
     let limits = limits.map(|(name, limit)| (name.to_owned(), format!("{}s", limit.as_secs())));

@@ -2,7 +2,7 @@
 //!
 //! The leader's time goes into the log, and there it never goes back: after a leader that was a year ahead, every delayed
 //! message would come at once. So a process whose clock was far ahead uses the time of the others. A clock that is behind
-//! does no harm: a new leader goes on from the time in its log.
+//! does no harm: a new leader continues from the time in its log.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;

@@ -387,7 +387,7 @@ mod tests {
 
     use super::*;
 
-    /// Otherwise the process ends at its next snapshot, and does not start again by itself.
+    /// Otherwise the process ends at its next snapshot, and does not restart automatically.
     #[test]
     fn tables_without_one_of_their_files_are_made_again() {
         let directory = tempfile::tempdir().unwrap();

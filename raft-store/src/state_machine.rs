@@ -97,7 +97,7 @@ pub struct StateMachine {
     membership: StoredMembership,
     snapshots: SnapshotDirectory,
     log: Option<CommitLog>,
-    /// This node, and where it says why it must not go on.
+    /// This node, and where it reports why it must stop.
     own: Option<(NodeId, Node, Arc<OnceLock<String>>)>,
 }
 
@@ -263,7 +263,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let purged = self.log.as_ref().filter(|log| log.purged().is_some());
         match (self.snapshots.current(), purged) {
             (Ok(Some(current)), _) if current.snapshot.is_whole() => Ok(Some(current)),
-            // Raft ends if there is none for a follower that lacks purged entries.
+            // Raft stops if there is no snapshot for a follower that lacks purged entries.
             (_, Some(log)) => {
                 tracing::warn!("there is no snapshot that can be read: building one");
                 self.snapshots.build_again(log, &self.shared.store).await.map(Some)

@@ -265,7 +265,7 @@ proptest! {
 async fn a_truncation_does_not_disturb_readers_of_what_stays() {
     let directory = tempfile::tempdir().unwrap();
     written(directory.path(), 20).await;
-    // Opened anew, so that nothing is read from memory.
+    // Reopen the log, so that nothing is read from memory.
     let log = CommitLog::open(config(directory.path())).unwrap();
     let stop = Arc::new(AtomicBool::new(false));
     let read = {

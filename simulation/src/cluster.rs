@@ -54,7 +54,7 @@ struct Slot {
     votes: bool,
 }
 
-/// How the next death of a node goes on.
+/// What happens when a node next dies.
 #[derive(Clone, Copy, Debug)]
 pub struct Death {
     /// The host loses its power.
@@ -159,7 +159,7 @@ impl Cluster {
         healthy.count() as u64 > self.plan.node_count / 2
     }
 
-    /// Says how the next death of a node goes on, whenever it comes.
+    /// Sets what happens when a node next dies, whenever that is.
     pub fn arrange(&self, node_id: u64, death: Death) {
         self.slot(node_id).death = death;
     }
@@ -210,7 +210,7 @@ impl Cluster {
                 net::set_power(node_id, false);
             }
             let mut remains = Left {
-                // Otherwise the group may go on without the last ones.
+                // Otherwise the group may continue without the last ones.
                 last_index: log_file::last_index(&disk)
                     .filter(|_| self.plan.flush == FlushMode::Sync),
                 promised: votes::promised(node_id),

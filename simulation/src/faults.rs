@@ -179,7 +179,7 @@ async fn happen(cluster: &Cluster, fault: Fault) {
             cluster.set_troubled(node_id, false);
         }
         Fault::FailedFlush => {
-            // The process ends itself; its host goes on, or loses power soon after.
+            // The process ends itself; its host keeps running, or loses power soon after.
             let power_lost = draw().once_in(2);
             let death = Death { power_lost, down: down(100, 1000), ..Death::default() };
             cluster.arrange(node_id, death);

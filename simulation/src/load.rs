@@ -32,7 +32,7 @@ pub const GROUP: &str = "billing";
 const ASKED: &str = "asked@1";
 /// How long a client waits for one answer.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a producer goes on with one message.
+/// How long a producer keeps trying to send one message.
 const SEND_ATTEMPTS: u64 = 12;
 const RECEIVE_WAIT: Duration = Duration::from_secs(2);
 

@@ -17,13 +17,13 @@ use crate::loss::Loss;
 /// One kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// A process is killed, its host goes on.
+    /// A process is killed; its host keeps running.
     Kill,
     /// A host loses power, between any two changes of its disk.
     PowerCut,
     /// All hosts lose power at once.
     PowerCutAll,
-    /// A process stands still for a while.
+    /// A process stalls for a while.
     Pause,
     /// A node is cut off from the others, in both directions or one.
     CutOff,
@@ -53,7 +53,7 @@ pub enum Fault {
     KilledInstall,
     /// The same, and the disk has room for the data, but not twice.
     SmallDisk,
-    /// The same over a slow link, while clients go on.
+    /// The same over a slow link, while clients keep running.
     SlowJoin,
     /// The same, and the disk from which its snapshot comes reads nothing more.
     HungSource,
@@ -99,7 +99,7 @@ impl Fault {
 pub struct Plan {
     /// Nodes of the group.
     pub node_count: u64,
-    /// How long faults go on.
+    /// How long the fault phase lasts.
     pub chaos: Duration,
     /// Which happen; some more often than others.
     pub faults: Vec<Fault>,

@@ -250,7 +250,7 @@ impl Progress {
         nodes.map(|(_, broker)| broker.trimmed_before()).max().unwrap_or(0)
     }
 
-    /// The last look, when everything stands still.
+    /// The final inspection, once all activity has stopped.
     async fn inspect(&self) {
         self.cluster.checks.logs_match();
         let mut all = Vec::new();

@@ -144,7 +144,7 @@ pub(crate) async fn add_node(
     let replaced = Some(request.replaced_node_id).filter(|node_id| *node_id != 0);
     let added = node.raft.add_node(&request.peer_address, replaced, request.has_begun).await;
     let added = added.map_err(|error| match error {
-        // It is busy or restarts, and the group goes on with the change.
+        // It is busy or restarts, and the group continues the change.
         ChangeError::Unreachable { .. } if request.has_begun => {
             Status::unavailable(error.to_string())
         }

@@ -162,7 +162,7 @@ fn origin(node: &Node, found: &Found, lite: Option<&LiteQueues>) -> Option<(u32,
 /// Queue ids of lite topics: by topic id and name.
 type LiteQueues = BTreeMap<u32, BTreeMap<String, u32>>;
 
-/// The queues of the lite topics that dead letters came from, made anew where they are gone.
+/// The queues of the lite topics that dead letters came from, recreated if they are gone.
 async fn lite_queues(node: &Node, found: &[Found]) -> Result<LiteQueues, Status> {
     let mut names: BTreeMap<u32, BTreeSet<String>> = BTreeMap::new();
     {

@@ -101,7 +101,7 @@ fn with_waiting(node: &Node) -> Option<HashSet<u32>> {
     (count < WAITING_MAX).then_some(topic_ids)
 }
 
-/// Topics that one call moves: those with the fewest messages to consume, so that consumers that have gone hold up no others.
+/// Topics that one call moves: those with the fewest messages to consume, so that departed consumers do not block others.
 fn movable(node: &Node, only_closed: bool) -> Vec<Arc<wire::TopicRecord>> {
     // Read only when a topic needs it.
     let waiting = LazyCell::new(|| with_waiting(node));

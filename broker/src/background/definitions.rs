@@ -71,7 +71,7 @@ impl Compared {
         self.follow(node, own.newest_ms, &others).await
     }
 
-    /// Takes over what has happened since in one of these groups. One that does not answer holds up no others.
+    /// Takes over what has happened since in one of these groups. An unresponsive group does not block the others.
     async fn follow(
         &mut self,
         node: &Node,

@@ -1,4 +1,4 @@
-//! What a node does by itself: deliveries and timers that are due, old messages, disks, routes.
+//! What a node does automatically: deliveries and timers that are due, old messages, disks, routes.
 
 pub(crate) mod definitions;
 pub(crate) mod disk;

@@ -1,7 +1,7 @@
 //! Tells every name server about this group, while this node leads it.
 //!
 //! Each name server has a task of its own, so that a dead one delays nobody. Connections to it are kept, and its name is
-//! resolved anew when one breaks. Changes of leader, members or topics are sent at once.
+//! resolved again when one breaks. Changes of leader, members or topics are sent at once.
 //!
 //! Topics are sent only when a name server asks for them: a heartbeat costs the same however many there are. When one changes,
 //! all are sent: where there are many, several changes go out together.

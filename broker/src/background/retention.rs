@@ -45,7 +45,7 @@ use crate::state::command::Carried;
 use crate::state::command::Carry;
 use crate::state::command::Command;
 
-/// Records that one command carries, and their bytes: what one entry may hold up others for.
+/// Records that one command carries, and their bytes: limits how long one entry blocks others.
 const CARRY_MAX: usize = CHANGES_MAX;
 const CARRY_BYTES_MAX: usize = 1 << 20;
 /// Bytes that are carried before segments are deleted: until then they are twice on the disk.
@@ -218,7 +218,7 @@ async fn read_ahead(node: &Node, before: u64, looks: &[Look]) {
     join_all(parts).await;
 }
 
-/// How far one trim goes on the way to `before`: each queue that loses messages costs time in which nothing
+/// How far one trim advances towards `before`: each queue that loses messages costs time in which nothing
 /// else is applied.
 fn next_cut(node: &Node, before: u64) -> u64 {
     let state = node.state.read();
@@ -317,7 +317,7 @@ fn old(node: &Node, mut waiting: Waiting) -> (Old, Waiting) {
         let too_old = is_too_old(segment.closed_at);
         let too_much = is_too_much(total);
         let makes_room = missing > 0 && range.end <= consumed;
-        // To write anew what is kept gains nothing where that is nearly all there is.
+        // Rewriting the kept records gains nothing if that is nearly all there is.
         let is_worth_it = range.end <= kept_from || total / 4 * 3 >= kept;
         if !too_old && !(is_worth_it && (too_much || makes_room)) {
             if is_misdated(segment.closed_at) {
@@ -335,7 +335,7 @@ fn old(node: &Node, mut waiting: Waiting) -> (Old, Waiting) {
     (old, waiting)
 }
 
-/// The first log index before `before` of a record that is carried when its segment goes; `before` if there is none.
+/// The first log index before `before` of a record that is carried when its segment goes; `before` if no such record exists.
 fn first_kept(store: &StateStore, before: u64) -> u64 {
     let mut first = before;
     state::timers_in_log(store, 0..before, |timer| {
@@ -402,7 +402,7 @@ fn unread(node: &Node, topic_id: u32, queue_id: u32) -> Option<Range<u64>> {
     (next < queue.max).then_some(next..queue.max)
 }
 
-/// Writes the records of timers anew that lie in these entries, up to `bytes_max`; of compacted topics only
+/// Rewrites the timer records that lie in these entries, up to `bytes_max`; of compacted topics only
 /// `with_compacted`. Returns whether there may be more.
 pub(super) async fn carry(
     node: &Node,
@@ -449,7 +449,7 @@ pub(super) async fn carry(
 }
 
 /// The first timers in these entries, as many as one command carries, and where their records are. Without room, only
-/// those that come before the first record that has to be written anew.
+/// those that come before the first record that has to be rewritten.
 fn to_carry(
     node: &Node,
     entries: Range<u64>,
@@ -473,7 +473,7 @@ fn to_carry(
     });
     let state = node.state.read();
     let without_gone = |(timer, topic_id, place): (wire::Timer, u32, RecordPlace)| {
-        // `apply` removes the timer when its topic is gone: the record need not be written anew.
+        // `apply` removes the timer when its topic is gone: the record need not be rewritten.
         let length = if state.topics.contains_key(&topic_id) { place.length } else { 0 };
         (timer, RecordPlace { length, ..place })
     };

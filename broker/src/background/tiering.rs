@@ -25,7 +25,7 @@ use crate::state::command::Command;
 /// Objects that are deleted before the group notes it.
 const DELETED_MAX: usize = 1000;
 /// Of a segment at most this part is carried, and the rest waits in the store. Otherwise what waits could fill the log,
-/// and would be written anew all the time.
+/// and would be rewritten all the time.
 const CARRIED_PART: u64 = 4;
 /// How often a leader looks for objects that the group does not use. To list all objects costs money, too.
 const ORPHANS_INTERVAL: Duration = Duration::from_secs(86_400);

@@ -22,7 +22,7 @@ use crate::state::command::Command;
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// Timers of one command, as long as that is enough: it shares its entry with others.
 const FIRE_FEW: u32 = 50;
-/// Timers of one command when the last one left some: what one entry may hold up others for.
+/// Timers of one command when the last one left some: limits how long one entry blocks others.
 const FIRE_MAX: u32 = CHANGES_MAX as u32;
 /// Pause after a failure, as when leadership was lost on the way.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -66,7 +66,7 @@ async fn sleep_until_due(next_due_ms: u64, now_ms: u64) {
     tokio::time::sleep(pause(next_due_ms, now_ms)).await;
 }
 
-/// Time until the next look. It is short because `sleep` does not follow the leader's time: its clock stands still while the
+/// Time until the next look. It is short because `sleep` does not follow the leader's time: its clock pauses while the
 /// machine is suspended, and ignores changes of the wall clock.
 fn pause(next_due_ms: u64, now_ms: u64) -> Duration {
     Duration::from_millis(next_due_ms - now_ms).min(LOOK_INTERVAL)

@@ -1,4 +1,4 @@
-//! What the leader does by itself about deliveries whose time ran out: keep them for an owner that
+//! What the leader does automatically about deliveries whose time ran out: keep them for an owner that
 //! lives, move exhausted ones to the dead letters, wake somebody for the rest. It also commits the offsets that
 //! came with pulls.
 
@@ -29,7 +29,7 @@ use crate::state::command::Command;
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 /// When the time between two looks is longer than this, the process stood still.
 const STOOD_STILL_FROM: Duration = Duration::from_secs(5);
-/// Deliveries of each kind dealt with in one look, so that a flood does not hold up others. Twice as many are renewed:
+/// Deliveries of each kind dealt with in one look, so that a flood does not block others. Twice as many are renewed:
 /// those whose time is nearly over, and those whose time was over before they were renewed.
 const DUE_MAX: usize = 1024;
 /// Deliveries in one command that renews them.

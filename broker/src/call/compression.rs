@@ -95,7 +95,7 @@ pub(crate) fn plain_bytes(encoding: Encoding, body: &[u8], bytes_max: u64) -> io
     let bytes = decompress(encoding, &mut rest, bytes_max, &mut io::sink())?;
     match rest.len() {
         0 => Ok(bytes),
-        // Some clients would go on with it, others would not.
+        // Some clients would continue with it, others would not.
         count => Err(io::Error::other(format!("{count} bytes follow what is compressed"))),
     }
 }

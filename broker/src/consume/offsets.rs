@@ -52,7 +52,7 @@ async fn confirm(node: &Node) -> Result<(), Failure> {
     confirmed.map_err(|_| Failure::Elsewhere(ProposeError::NotLeader))
 }
 
-/// Where a group goes on in a queue.
+/// Where a group resumes in a queue.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct GetOffset {
     pub(crate) topic: String,

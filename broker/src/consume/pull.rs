@@ -74,7 +74,7 @@ pub(crate) struct Pull {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Pulled {
     pub(crate) messages: Vec<Placed>,
-    /// Where to go on.
+    /// Where the next pull starts.
     pub(crate) next_offset: u64,
     pub(crate) topic_id: u32,
     /// Where the queue begins and ends.
@@ -90,7 +90,7 @@ impl Pulled {
 }
 
 /// Tells the leader what a follower has read for a pull. The answer says whether the consumer may have it: the follower
-/// may not know yet that the topic was made anew, or that the group has a limit.
+/// may not know yet that the topic was recreated, or that the group has a limit.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct NotePull {
     pull: Pull,
@@ -165,7 +165,7 @@ impl Call for Pull {
             }
             let found = offsets::find_queue(node, &self.topic, self.queue_id)?;
             if *topic_id.get_or_insert(found.topic_id) != found.topic_id {
-                // The topic was made anew: the consumer has read none of its messages.
+                // The topic was recreated: the consumer has read none of its messages.
                 let Queue { min, max, .. } = found.queue;
                 return Err(Refusal::OffsetOutside { offset, min, max }.into());
             }
@@ -222,13 +222,13 @@ struct Picked {
     entries: Vec<(u64, IndexEntry)>,
     bytes: usize,
     scanned: usize,
-    /// Where to go on.
+    /// Where to resume reading.
     next_offset: u64,
 }
 
 impl Picked {
     /// Counts the messages as memory of the answer, and says where they lie. If others have taken the room meanwhile, it
-    /// gives them up, and goes on at `from`.
+    /// drops them and resumes at `from`.
     fn hold(&mut self, answer: &HeldAnswer, from: u64) -> Vec<RecordPlace> {
         if !self.entries.is_empty() && !answer.try_hold(self.bytes) {
             *self = Self { next_offset: from, ..Self::default() };

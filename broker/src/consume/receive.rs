@@ -88,8 +88,8 @@ pub(crate) struct Receive {
     pub(crate) renew: bool,
     /// Hash of the attempt id, 0 without one.
     pub(crate) attempt_hash: u64,
-    /// The client goes on with the next message of an answer when one has failed, so that of each message group an
-    /// answer may hold only one.
+    /// The client continues with the next message of an answer after one fails, so an
+    /// answer may hold only one message per message group.
     #[serde(rename = "one_of_each_group")]
     pub(crate) one_per_message_group: bool,
 }
@@ -139,7 +139,7 @@ impl Call for Receive {
             let found = find(node, self, &subscription, caller)?;
             let Found { ids, rate_max, lite, .. } = found;
             if waiting.as_ref().is_some_and(|(held, _)| *held != ids) {
-                // The topic was made anew, with other messages at the same offsets.
+                // The topic was recreated, with other messages at the same offsets.
                 judged = Judged::default();
             }
             if !found.is_known {
@@ -393,7 +393,7 @@ impl Taker<'_> {
             Undecided::Elsewhere(error) => error.into(),
         })?;
         if more || fifo {
-            // Another waiting receive can go on where this one stopped.
+            // Another waiting receive can continue where this one stopped.
             match lite {
                 true => lane.woken_lite(&caller.client_id).notify_one(),
                 false => lane.wake(),
@@ -408,7 +408,7 @@ impl Taker<'_> {
     /// Reads what a choice of `count` messages lacks: each time as much as was read for it before.
     async fn read(&self, unread: Vec<Unread>, count: usize, known_count: usize) -> Known {
         let (ids, filter) = (self.ids, self.receive.filter.clone());
-        // One more than asked for: the choice goes on there the next time.
+        // One more than asked for: the next selection resumes there.
         let wanted_max = known_count.max(count + 1);
         let read =
             move |store: &StateStore| Known::read(store, ids, unread, &filter, count, wanted_max);
@@ -455,7 +455,7 @@ impl Taker<'_> {
         })
     }
 
-    /// Reads the bodies of what was granted. What is not read comes back by itself after its time.
+    /// Reads the bodies of what was granted. Unread messages come back automatically after their timeout.
     ///
     /// # Errors
     /// All of it lies in the object store, which does not answer, or did not when it was `judged`.
@@ -520,7 +520,7 @@ impl Taker<'_> {
                 postponed.push(self.receipt(grant));
                 unavailable = Some(refusal);
             } else {
-                // This counts as an attempt: a message that can never be read becomes a dead letter, and no longer holds up
+                // This counts as an attempt: a message that can never be read becomes a dead letter, and no longer blocks
                 // those after it. It is hidden so that a client that asks again with the same attempt id gets other
                 // messages.
                 self.hide(self.receipt(grant), receive.invisible, false).await;
@@ -708,7 +708,7 @@ pub(super) mod tests {
         }
     }
 
-    /// Deletes topic t, and makes it anew with these messages.
+    /// Deletes topic t and recreates it with these messages.
     pub(crate) async fn make_anew(node: &Node, messages: Vec<NewMessage>) {
         let topic = "t".to_owned();
         let delete = wire::DeleteTopic { name: topic.clone(), in_steps: true };

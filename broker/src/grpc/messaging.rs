@@ -78,7 +78,7 @@ pub(crate) struct MessagingService {
     pub(super) service: Service,
 }
 
-/// An answer that can say why there is none.
+/// An answer that can carry an error instead of a result.
 trait Answer: prost::Message + Default {
     fn with_status(self, status: v2::Status) -> Self;
 }
@@ -529,7 +529,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             let status = match self.service.call(&caller, &give_up).await.map_err(of_delivery) {
                 Ok(()) => codes::ok(),
                 // Clients repeat this until it succeeds, and some consume nothing else of the answer before. A message
-                // that is still there comes again by itself.
+                // that is still there is redelivered automatically.
                 Err(refusal) if codes::code(&refusal) == Code::InvalidReceiptHandle => {
                     v2::Status { message: refusal.to_string(), ..codes::ok() }
                 }

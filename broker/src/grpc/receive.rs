@@ -163,7 +163,7 @@ pub(super) fn received(
     parts.map(|content| v2::ReceiveMessageResponse { content: Some(content) })
 }
 
-/// The parts of an answer to a pull: status, messages, each made when it is sent, and where to go on. No message is a success
+/// The parts of an answer to a pull: status, messages, each made when it is sent, and the next offset. An empty one succeeds
 /// too, since the offset may have moved.
 pub(super) fn pulled(
     topic: v2::Resource,

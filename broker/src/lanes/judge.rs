@@ -45,7 +45,7 @@ pub(crate) async fn judge_all<E: Send + 'static>(
     let judge = move || {
         let (_turn, begun) = (turn, std::time::Instant::now());
         let judged = messages.into_iter().enumerate().map_while(|(at, (dead_letter, message))| {
-            // The first always, so that the reader comes on.
+            // Always judge the first message, so that the reader makes progress.
             if at > 0 && begun.elapsed() > JUDGING_MAX {
                 return None;
             }
@@ -97,7 +97,7 @@ impl Judged {
         if self.others != unjudged.others {
             *self = Self { others: unjudged.others, ..Self::default() };
         }
-        // One filter in any case, so that the receive comes on.
+        // Evaluate at least one filter, so that the receive makes progress.
         let mut has_asked = false;
         for ((position, entry), message) in unjudged.entries.iter().zip(messages) {
             if message.is_none() {

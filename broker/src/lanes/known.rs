@@ -50,7 +50,7 @@ impl NewEntries {
 /// What was read for one receive.
 #[derive(Default)]
 pub(crate) struct Known {
-    /// By queue id and offset; `None`: there is none.
+    /// By queue id and offset; `None`: no such entry exists.
     entries: BTreeMap<(u32, u64), Option<IndexEntry>>,
     /// Offsets of what is held behind a message, by what names that in [`Unread::Behind`].
     behind: HashMap<(u32, u64, u64), Vec<u64>>,

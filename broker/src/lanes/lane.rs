@@ -152,7 +152,7 @@ impl Lanes {
     /// Waits until a receive or pull of this lane may look at properties of messages. Of each lane one waits with those of
     /// the others, so that a consumer group with very many of them does not delay others; what is quick waits for no other lane.
     /// `of_lane`: the permit of
-    /// [`Lane::judging`], if the caller has it already. The work itself has to hold the result, since it goes on after the
+    /// [`Lane::judging`], if the caller has it already. The work itself has to hold the result, since it continues after the
     /// client has gone.
     pub(crate) async fn turn_to_judge(
         &self,
@@ -319,7 +319,7 @@ pub(super) fn submit(selection: Selection, request: &Request<'_>, slot: Slot) ->
     let again =
         queues.iter().flat_map(|queue| queue.again.iter().map(|offset| (queue.queue_id, *offset)));
     let moved = queues.iter().filter(|queue| queue.next_offset > queue.from_offset);
-    // Without either, the messages of a lost answer become visible again soon, and hold up no others.
+    // Without either, the messages of a lost answer become visible again soon and do not block others.
     let may_repeat = request.fifo || request.renew;
     let attempt_hash = if may_repeat { request.attempt_hash } else { 0 };
     let reservation = Reservation {

@@ -114,7 +114,7 @@ impl LiteLane {
         members.by_client.entry(client_id.to_owned()).or_default().woken.clone()
     }
 
-    /// Something happened to a lite topic that lets one of its subscribers go on.
+    /// Something happened to a lite topic that lets one of its subscribers continue.
     pub(super) fn arrived(&self, state: &SharedState, ids: (u32, u32), queue_id: u32) {
         let mut members = self.0.lock();
         let subscriber_count = {
@@ -277,7 +277,7 @@ impl Members {
             if !select_of(request.receivable(state), request, part, selection) {
                 unread.push(queue_id);
             }
-            // Clients that work off an answer one by one would let a failing message hold up others.
+            // Clients that work off an answer one by one would let a failing message block others.
             let is_one = !selection.queues.is_empty() || !unread.is_empty();
             let is_enough = selection.is_full(request) || unread.len() >= request.count;
             if is_enough || (request.one_lite_topic && is_one) {

@@ -208,7 +208,7 @@ impl Room {
         let handed_out = progress.inflight.len() - progress.held_back_count + reserved;
         let out_until = progress.out_until.get(&filter_hash);
         let own = out_until.map_or(0, BTreeSet::len) + reserved;
-        // No more than make a difference: there are many, and receives come in vain while there is no room.
+        // Count only as many as matter: there are many, and receives keep coming up empty while there is no room.
         let enough = (own + 1).saturating_sub(INFLIGHT_MAX);
         let past = out_until.into_iter().flat_map(|positions| positions.range(..(now_ms + 1, 0)));
         let came_back = past.take(enough).count();
@@ -308,8 +308,8 @@ impl Reservations {
         }
     }
 
-    /// Whether nothing may be chosen in a queue: in a FIFO group what is under way may hold up whatever is chosen now. So
-    /// it is in one that was added since the choice began.
+    /// Whether nothing may be chosen in a queue: in a FIFO group what is under way may block whatever is chosen now. The
+    /// same applies to a queue that was added since the choice began.
     fn is_busy(&self, request: &Request<'_>, queue_id: u32) -> bool {
         self.queues.get(queue_id as usize).is_none_or(|it| request.fifo && it.under_way > 0)
     }
@@ -333,7 +333,7 @@ impl Reservations {
         selection
     }
 
-    /// Goes on after what was selected the next time.
+    /// Makes the next selection resume after this one.
     pub(super) fn keep(&mut self, selection: &Selection, request: &Request<'_>) {
         let queues = selection.queues.values();
         for queue in queues.filter(|queue| queue.next_offset > queue.from_offset) {

@@ -2,13 +2,13 @@
 //!
 //! Invisible times and waits are measured with it. An operator or a time service may set the wall
 //! clock by an hour at any moment; messages in flight must not all come back at once then, nor stay
-//! away. So the time goes on with the time since boot, which nobody sets and which counts while the
+//! away. So the time advances with the time since boot, which nobody sets and which counts while the
 //! machine is suspended. It follows the wall clock by at most half a percent: 10 s are at least 9.95, and
 //! a minute is caught up with in 200. A process that starts takes the wall clock's time, which is how an
 //! operator cures a clock that was wrong by much. If that is far ahead of the other nodes' clocks, the
 //! process uses their time instead (`ahead_ms`).
 //!
-//! A new leader goes on from the time in its log, so that time never goes back across leaders either.
+//! A new leader continues from the time in its log, so that time never goes back across leaders either.
 //!
 //! Not here: the clocks of followers, which decide nothing.
 
@@ -29,8 +29,8 @@ pub fn now_ms() -> u64 {
     not_before(0)
 }
 
-/// The same, but the clock goes on from `earliest_ms` if it is behind it: from the time in the log
-/// that a new leader takes over. Standing still until the wall clock gets there would stop waits.
+/// The same, but the clock continues from `earliest_ms` if it is behind it: from the time in the log
+/// that a new leader takes over. Pausing until the wall clock gets there would stop waits.
 pub fn not_before(earliest_ms: u64) -> u64 {
     let (since_boot, wall_us) = (time::since_boot(), wall_us());
     let ahead_us = raftmq_raft_store::ahead_ms().saturating_mul(1000) as i64;

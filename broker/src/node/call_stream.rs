@@ -21,7 +21,7 @@ use tonic::Status;
 
 use super::peers::Peer;
 
-/// Bytes of a call in the stream. A larger one would hold up those after it.
+/// Bytes of a call in the stream. A larger one would block those after it.
 pub(crate) const STREAMED_BYTES_MAX: usize = 16 << 10;
 /// Calls that wait to be sent, and answers at the leader. Further ones wait with their callers, who count their bytes.
 pub(crate) const STREAMED_WAITING_MAX: usize = 256;
@@ -96,7 +96,7 @@ async fn run(
     mut waiting: mpsc::Receiver<wire::RelayedCall>,
     callers: &Arc<Callers>,
 ) -> Result<Infallible, Status> {
-    // Requests end with the answers. Otherwise the connection would go on taking calls that nobody answers.
+    // Requests end with the answers. Otherwise the connection would keep accepting calls that nobody answers.
     let (_open, closed) = oneshot::channel::<()>();
     let calls = futures::stream::poll_fn(move |context| waiting.poll_recv(context));
     let shared = callers.clone();

@@ -279,7 +279,7 @@ mod tests {
         describe.metadata_mut().insert(BROKER_GROUP_HEADER, "broker-b".parse().unwrap());
         let refused = node.describe_topic(describe).await.unwrap_err();
         assert!(refused.message().starts_with("broker group broker-b: "), "{refused}");
-        // Nobody can relay this one, so the operator's command goes on with its next address.
+        // Nobody can relay this one, so the operator's command tries its next address.
         let mut show = Request::new(wire::ListSettingsRequest::default());
         show.metadata_mut().insert(BROKER_GROUP_HEADER, "broker-b".parse().unwrap());
         assert_eq!(node.list_settings(show).await.unwrap_err().code(), Code::Unavailable);

@@ -1,4 +1,4 @@
-//! What a broker tells clients by itself, wherever they are connected.
+//! Notices that a broker pushes to clients, wherever they are connected.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -27,7 +27,7 @@ pub(crate) enum Notice {
     LiteTopicTaken(String),
     /// The members of this consumer group, or what they read, have changed.
     MembersChanged(String),
-    /// The group goes on at other offsets: queue ids of the topic, each with its offset.
+    /// The group resumes at other offsets: queue ids of the topic, each with its offset.
     OffsetsReset { group: String, topic: String, offsets: Vec<(u32, u64)> },
     /// A request that the client is to answer with this number.
     Question { number: i32, question: Question },
@@ -151,7 +151,7 @@ impl Node {
     }
 }
 
-/// Silent ones come last: a node that does not answer must not hold up what clients of the others are told.
+/// Silent ones come last: a node that does not answer must not delay notices to the other nodes' clients.
 fn others_of(node_id: u64, mut members: Vec<MemberInfo>) -> Vec<MemberInfo> {
     members.retain(|it| it.node_id != node_id);
     members.sort_by_key(|it| it.silent);

@@ -1,5 +1,5 @@
 //! What the disks of the group still have room for. A full disk is an event, not the end: nodes refuse messages in time and
-//! go on with everything else.
+//! continue with everything else.
 //!
 //! Of each disk a reserve is kept free. When the leader's disk, or that of a follower without which
 //! there is no majority, comes down to its reserve, the leader refuses to store messages. If others have
@@ -165,7 +165,7 @@ impl Room {
         u64::try_from(disk.reserve_bytes().saturating_sub(disk.spare_bytes())).unwrap_or(0)
     }
 
-    /// How many bytes may be written anew before their first copies are deleted. None when little of the reserve is left.
+    /// How many bytes may be rewritten before their originals are deleted. Zero when little of the reserve is left.
     pub(crate) fn copied_bytes_max(&self) -> u64 {
         let disk = self.scarcest.read();
         match disk.total_bytes {
@@ -257,7 +257,7 @@ mod tests {
         assert_eq!(room.missing_bytes(), 0);
     }
 
-    /// One that does not answer holds up each look for half a second.
+    /// A node that does not answer delays each check by half a second.
     #[test]
     fn messages_that_are_stored_during_a_look_at_the_disks_count() {
         let room = Room::default();

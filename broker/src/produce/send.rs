@@ -230,7 +230,7 @@ async fn store(
     let command = Command::Send(command::Send { topic_id, messages });
     match node.proposer.propose(&command).await? {
         CommandReply::Sent(sent) => Ok(sent),
-        // Nobody had used it for long; another attempt makes it anew. Or finds where the topic has moved to.
+        // Nobody had used it for long; another attempt recreates it, or finds where the topic has moved to.
         CommandReply::Rejected(Rejection::LiteTopicGone | Rejection::TopicMoved) => {
             Err(Failure::Elsewhere(ProposeError::Unknown))
         }

@@ -25,7 +25,7 @@ use crate::state::command::Command;
 
 /// Property of a message in a transaction that a classic client sent: any producer of this group can be asked.
 const PRODUCER_GROUP: &str = "PGROUP";
-/// Half messages that producers are asked about at the same time. A node that does not answer holds up each for a while.
+/// Half messages that producers are asked about at the same time. An unresponsive node stalls each check for a while.
 const CHECKS_AT_ONCE: usize = 32;
 
 /// Ends a transaction as its producer decided. Refused when it is not known, or ended in another way.

@@ -280,7 +280,7 @@ pub(super) async fn give_back(
         delay_level: request.number("delayLevel").unwrap_or(0) as i32,
         retries_max: request.number("maxReconsumeTimes").and_then(|max| u32::try_from(max).ok()),
     };
-    // A topic that was deleted and made anew has other messages at the same offsets.
+    // A topic that was deleted and recreated has different messages at the same offsets.
     if !position.topics(&session.service.node).contains(&give_back.topic) {
         return Err(Refusal::Unreadable(position.offset).into());
     }

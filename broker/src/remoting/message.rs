@@ -187,7 +187,7 @@ pub(super) fn to_client(placed: &Placed, at: &At<'_>) -> record::Record {
     }
 }
 
-/// How often a message was given back. Elsewhere it is a redriven one, which begins anew.
+/// How often a message was given back. Elsewhere it is a redriven one, whose count restarts.
 fn retries(message: &wire::Message, topic: &str) -> u32 {
     if names::group_of_topic(topic).is_some() { message.retries } else { 0 }
 }

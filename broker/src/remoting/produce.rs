@@ -166,7 +166,7 @@ async fn check(session: &Session, caller: &Caller, send: &SendMessages) -> Resul
     compression::check(&send.messages, caller.deadline).await
 }
 
-/// The next messages of a batch, as many as the log takes at once: an entry holds up others, and all of them would take many
+/// The next messages of a batch, as many as the log takes at once: an entry blocks others, and all of them would take many
 /// times their bytes. What was stored of a batch that failed is known again when it is repeated.
 fn part(messages: &mut Peekable<impl Iterator<Item = Record>>) -> Vec<Record> {
     let mut part: Vec<Record> = Vec::new();

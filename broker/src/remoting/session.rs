@@ -57,7 +57,7 @@ const REQUESTS_MAX: usize = 4096;
 const SENDS_MAX: usize = 512;
 /// Answers that wait to be sent.
 const ANSWERS_MAX: usize = 1024;
-/// Notices that wait. More are not sent: clients look by themselves now and then.
+/// Notices that wait. More are not sent: clients also poll periodically.
 const NOTICES_MAX: usize = 256;
 /// Consumer groups that a connection remembers. In further ones, a late commit of its client counts as that of a tool.
 const JOINED_MAX: usize = 256;
@@ -422,7 +422,7 @@ impl Session {
         tokio::task::block_in_place(authenticate)
     }
 
-    /// Checks whether the user may do this with every topic and consumer group in the fields of a request. What stands in
+    /// Checks whether the user may do this with every topic and consumer group in the fields of a request. The content of
     /// its body is checked where that is read.
     fn check_fields(&self, access: &Access, request: &Frame) -> Result<(), Refusal> {
         let field = |name: &str| Some(request.text(name)).filter(|value| !value.is_empty());

@@ -1,8 +1,8 @@
 //! Requests of a connection that must be carried out in the order in which they came.
 //!
 //! A consumer sets the offset of a queue, does not wait for the answer, and asks for the offset at once: after a reset it
-//! would go on where it was before. It gives a queue back and locks it again: if the older request came last, it would go
-//! on without the lock.
+//! would resume where it was before. It gives a queue back and locks it again: if the older request came last, it would
+//! continue without the lock.
 
 use std::hash::DefaultHasher;
 use std::hash::Hash;

@@ -45,7 +45,7 @@ impl Node {
         Ok(Access { user: Some(user.name.as_str().into()), signed_by: Some(user), ..access })
     }
 
-    /// Whether the user has another key by now. Streams, waiting calls and sessions go on for long after they were signed.
+    /// Whether the user has another key by now. Streams, waiting calls and sessions continue long after they were signed.
     pub(crate) fn has_old_key(&self, access: &Access) -> bool {
         let Some(then) = &access.signed_by else { return false };
         self.rules.borrow().user(&then.name).is_none_or(|now| now.secret != then.secret)

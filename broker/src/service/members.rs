@@ -107,7 +107,7 @@ impl Service {
         }
     }
 
-    /// Like [`Self::introduce`]. The leader knows it when this returns, unless there is none.
+    /// Like [`Self::introduce`]. The leader knows it when this returns, unless there is no leader.
     ///
     /// # Errors
     /// See [`Self::introduce`].
@@ -236,7 +236,7 @@ async fn introduce_connected(service: &Service) {
     for part in std::iter::once(&arrived[..0]).chain(arrived.chunks(ARRIVED_MAX)) {
         let arrived = part.iter().map(|receipt| handle::encode(receipt, 0)).collect();
         let all = AllIntroduced { node_id: node.config.node_id, arrived };
-        // Without it the leader goes on after a while.
+        // Without it the leader continues after a while.
         if service.until_answered(&own_caller(node), &all).await.is_err() {
             break;
         }

@@ -118,7 +118,7 @@ impl Service {
         Ok(answer)
     }
 
-    /// Resolves when this node stops and nobody is to wait for messages here any more: that would hold up the stop, and end
+    /// Resolves when this node stops and nobody is to wait for messages here any more: that would delay shutdown, and end
     /// with an error.
     async fn until_waits_end(&self) {
         self.node.stop.cancelled().await;
@@ -158,7 +158,7 @@ impl Service {
                         Err(_) => tracing::debug!("no outcome in time"),
                     }
                 }
-                // One that stands still or is cut off answers nothing, though others have elected.
+                // A stalled or partitioned leader never answers, even after the others have elected a new one.
                 Leadership::Remote { peer_address, .. } => tokio::select! {
                     biased;
                     answer = relay::ask(&self.node, peer_address, caller, call) => match answer {
@@ -288,7 +288,7 @@ mod tests {
     use crate::lanes::Filter;
     use crate::produce::Recall;
 
-    /// Leaders that die of what they are sent. `next` tells who leads after so many of them.
+    /// Leaders that die of what they are sent. `next` tells who leads after a given number of them have died.
     async fn lose_leaders(
         listener: TcpListener,
         leaders: watch::Sender<Leadership>,

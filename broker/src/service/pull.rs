@@ -16,7 +16,7 @@ use crate::consume::NotePull;
 use crate::consume::Pull;
 use crate::consume::Pulled;
 
-/// How long a consumer may go on reading a queue after the leader has allowed it. To ask for each pull takes a third of the
+/// How long a consumer may keep reading a queue after the leader has allowed it. To ask for each pull takes a third of the
 /// time of a consumer that catches up. Offsets that come with these pulls are not committed: the next one has a later offset.
 const ALLOWED_FOR: Duration = Duration::from_millis(100);
 /// Time limit for the report afterwards. If it is lost, metrics lack these messages.
@@ -25,7 +25,7 @@ const REPORTED_WITHIN: Duration = Duration::from_secs(3);
 /// A client's address, and [`NotePull::read_by`].
 type Reader = (String, (String, u32, i64));
 
-/// Who is allowed to go on, and the bytes of each message that it has read since.
+/// The readers that may continue, and the bytes of each message that they have read since.
 pub(super) type Unreported = Mutex<HashMap<Reader, Vec<u64>>>;
 
 impl Service {

@@ -1,6 +1,6 @@
 //! Commands in the body of a log entry.
 //!
-//! An entry holds what arrived together. All integers are little-endian; the layouts also stand in
+//! An entry holds what arrived together. All integers are little-endian; the layouts are also documented in
 //! `docs/formats.md`.
 //!
 //! Entry body, 16 bytes and the commands:
@@ -176,7 +176,7 @@ pub enum Release {
     },
 }
 
-/// Records whose timers outlive the segments they lie in, written anew.
+/// Rewritten records whose timers outlive the segments that hold them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Carry {
     /// At least one.

@@ -283,7 +283,7 @@ impl Consumption {
             while let Some(position) = positions?.range(from..).next().copied() {
                 let inflight = self.progress(position.0).map(|progress| &progress.inflight);
                 let next = inflight.and_then(|inflight| inflight.range(position.1..).next());
-                // Without one it goes on in the next queue.
+                // If no such delivery exists, continue in the next queue.
                 from = (position.0, next.map_or(u64::MAX, |(offset, _)| *offset));
                 if from == position {
                     from.1 += 1;

@@ -6,7 +6,7 @@
 //! costs is an entry in the maps here, about 200 bytes, and nothing on disk but its name.
 //!
 //! Invariants: ids are never used for another lite topic while they are known; a subscriber of a group
-//! stands in both of its maps, and subscribes through [`Consumptions`](super::Consumptions).
+//! appears in both of its maps, and subscribes through [`Consumptions`](super::Consumptions).
 //!
 //! Not here: the tables, quotas (`apply`), who is handed what (`receive::lite`).
 

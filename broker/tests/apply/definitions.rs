@@ -23,7 +23,7 @@ fn update(max_attempts: u32) -> Command {
     Command::UpdateGroup(wire::UpdateGroup { name, max_attempts, ..Default::default() })
 }
 
-/// What the consumer group allows after this command; `None`: there is none.
+/// What the consumer group allows after this command; `None`: the group does not exist.
 fn attempts_after(replica: &mut Replica, time_ms: u64, command: Command) -> Option<u32> {
     setup::one(replica, time_ms, command);
     replica.state.read().group("g").map(|group| group.max_attempts)

@@ -175,7 +175,7 @@ fn a_moved_index_entry_that_is_gone_holds_nothing_while_it_is_still_known() {
         setup::one(&mut replica, 10, commands::send_at("goes", 20));
         let stored_at = replica.next_index();
         setup::one(&mut replica, 10, commands::send_at("stays", 30));
-        // So many that they would be deleted as a range.
+        // Enough messages to qualify for a range delete.
         setup::one(&mut replica, 10, send_delayed(100));
         setup::one(&mut replica, 20, commands::fire(20));
         let next = replica.next_index();

@@ -47,7 +47,7 @@ fn is_late(reply: &CommandReply) -> bool {
     why.contains("was delivered")
 }
 
-/// Writes the record of `timer` anew.
+/// Rewrites the record of `timer`.
 fn carry(timer: wire::Timer, record: &'static str) -> Command {
     let records = vec![Carried { timer, record: record.into(), record_offset: 0 }];
     Command::Carry(Carry { records })

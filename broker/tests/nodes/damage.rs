@@ -408,7 +408,7 @@ async fn a_node_can_be_added_to_one_that_has_a_damaged_message() {
     assert_eq!(entries.len() as u64, *entries.last().unwrap(), "it lacks more than one entry");
 }
 
-/// Somebody took them for what can be made again. The logs stay as they are, and one old snapshot is enough to go on.
+/// Somebody took them for data that can be rebuilt. The logs stay as they are, and one old snapshot is enough to recover.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_without_any_tables_keeps_its_messages() {
     let mut cluster = start_trimming(3).await;

@@ -246,7 +246,7 @@ async fn a_group_whose_consumers_died_costs_others_nothing() {
         nothing += usize::from(count == 0);
     }
     assert_eq!(taken, INFLIGHT_MAX, "the rest is not handed out");
-    // More of the same kind ask in vain.
+    // More of the same kind ask and get nothing.
     let mut in_vain = tokio::task::JoinSet::new();
     for _ in 0..200 {
         let mut client = client.clone();
@@ -274,7 +274,7 @@ async fn a_group_whose_consumers_died_costs_others_nothing() {
     }
 }
 
-/// Longer than what goes on meanwhile.
+/// Longer than everything that happens meanwhile.
 const WAIT_IN_VAIN: Duration = Duration::from_secs(20);
 
 async fn creating(count: u64) -> Cluster {

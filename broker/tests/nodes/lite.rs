@@ -261,7 +261,7 @@ async fn an_answer_has_one_lite_topic_but_for_simple_consumers() {
     assert_eq!(received(client, "push").await.len(), 1);
     assert_eq!(received(client, "push").await.len(), 1);
     assert_eq!(ids(&received(client, "simple").await), ["x", "y"]);
-    // The official one for Go goes on after a message that failed.
+    // The official Go client continues after a failed message.
     subscribe(client, "go", &["z"]).await;
     assert_eq!(send(client, "z", &["z1", "z2"]).await, Code::Ok);
     assert_eq!(ids(&receive_as(client, "go", WAIT, "GO").await.1), ["z1"]);
@@ -354,7 +354,7 @@ async fn dead_letters_go_back_to_their_lite_topic() {
     let properties = again[0].system_properties.as_ref().unwrap();
     assert_eq!(properties.lite_topic.as_deref(), Some("a"));
 
-    // The same topic anew, without its lite topics.
+    // Recreate the same topic, without its lite topics.
     admin.delete_topic(wire::DeleteTopicRequest { name: TOPIC.into() }).await.unwrap();
     let topic = wire::CreateTopicRequest {
         name: TOPIC.into(),

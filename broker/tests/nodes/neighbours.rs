@@ -25,7 +25,7 @@ type Client = MessagingServiceClient<Channel>;
 
 /// More than may be with the consumers of one group.
 const MANY: usize = 21_000;
-/// How long a message may take that nothing holds up.
+/// How long a message may take when nothing blocks it.
 const AT_ONCE: Duration = Duration::from_secs(3);
 
 /// A topic `t` of one queue, and a group `g`.

@@ -123,7 +123,7 @@ impl Client {
         self.ask(codes::CONSUMER_SEND_MSG_BACK, &fields, "").await.code
     }
 
-    /// Returns where the group goes on then.
+    /// Returns the offset at which the group then resumes.
     async fn commit(&mut self, offset: u64) -> String {
         let queue: [(&str, String); 3] =
             [("topic", "t".into()), ("consumerGroup", "g".into()), ("queueId", "0".into())];
@@ -894,7 +894,7 @@ async fn routes_leave_a_dead_node_and_return_to_followers_when_it_is_back() {
     let (dead, follower) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.stop_node(dead).await;
     let mut client = Client(TcpStream::connect(cluster.address(follower)).await.unwrap());
-    // The leader stands in for it.
+    // The leader takes its place.
     client.until_routed(&cluster, "t", Some(dead)).await;
     cluster.start_node(dead).await;
     cluster.ready().await;
@@ -916,7 +916,7 @@ async fn a_topic_with_one_queue_takes_messages_when_the_node_of_its_name_is_dead
     assert_ne!(dead, next, "{route}");
     cluster.stop_node(dead).await;
 
-    // A producer still has that route, and goes on to the next name.
+    // A producer still has that route and tries the next name.
     let mut producer = Client(TcpStream::connect(cluster.address(next)).await.unwrap());
     let fields = [
         ("bname", "broker-a.1".to_owned()),

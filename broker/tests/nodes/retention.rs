@@ -40,7 +40,7 @@ async fn nodes() -> Cluster {
         config.segment_bytes = 64 << 10;
         config.retention_bytes = 4 << 20;
         config.retention_interval = Duration::from_millis(200);
-        // A half message is checked all the time, which sets its timer anew, and never given up.
+        // A half message is checked all the time, which resets its timer, and never given up.
         config.transaction_timeout = Duration::from_secs(1);
         config.transaction_check_interval = Duration::from_secs(1);
         config.transaction_check_max = 1_000_000;
@@ -453,7 +453,7 @@ async fn the_log_keeps_its_size_while_groups_receive() {
     }
 }
 
-/// It was written anew in each round, with nothing gained.
+/// Each round used to rewrite it and gained nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_of_messages_that_wait_is_left_alone() {
     let cluster = Cluster::start_with(1, |config| {

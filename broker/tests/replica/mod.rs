@@ -59,7 +59,7 @@ impl Replica {
         self.applied = self.store.applied();
     }
 
-    /// Reads the tables anew in the running process, as the install of a snapshot does.
+    /// Reloads the tables in the running process, as the install of a snapshot does.
     pub fn install(&mut self) {
         self.applier.load(&self.store);
     }

@@ -1,6 +1,6 @@
 //! How long nothing could be written, around each fault.
 //!
-//! Judges nothing by itself: only limits that a drill gives can be broken.
+//! This check has no limits of its own: only limits that a drill gives can be broken.
 
 use std::collections::BTreeSet;
 
@@ -9,8 +9,8 @@ use super::view::{Send, View};
 use super::window::Window;
 use super::{Checker, Expectations, Finding, settling};
 
-/// Compares write gaps with the limits that a drill gives: for each topic by itself, since one client may stand still
-/// while another one goes on. Topics of which nothing was acknowledged before the first fault are left out.
+/// Compares write gaps with the limits that a drill gives: separately for each topic, since one client may stall
+/// while another one continues. Topics of which nothing was acknowledged before the first fault are left out.
 pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
     let mut judge = Judge::new(Checker::Availability);
     let first_ns = view.windows.first().map_or(0, |window| window.begin.time_ns);
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
     use crate::history::Action;
 
-    /// A send every 10 ms for 2 s; n1 is killed, and after the pause it goes on for 4 s.
+    /// A send every 10 ms for 2 s; n1 is killed, and after the pause sends continue for 4 s.
     fn run(pause_ms: u64) -> History {
         let mut history = History::new();
         let mut number = 0;

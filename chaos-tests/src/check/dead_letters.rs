@@ -159,7 +159,7 @@ mod tests {
     use super::super::fixture::History;
     use super::Checker::DeadLetters;
 
-    /// A message that had so many deliveries to a group that allows two, and became a dead letter.
+    /// A message that had this many deliveries to a group that allows two, and became a dead letter.
     fn dead(attempts: u32) -> History {
         let mut history = History::new();
         history.group("g", 2, false).sent_at("a", 0);

@@ -3,7 +3,7 @@
 //! A receive that repeats another one, with its attempt id, may bring the same deliveries again.
 //!
 //! A message is stored once, since a repeated send has the same message id. A dead letter is the same
-//! message in another topic and counts by itself.
+//! message in another topic and counts separately.
 //!
 //! A delivery was decided at some moment between the begin and the end of its `receive`. So it came
 //! too early only if even its end lies before the earliest end of the time for which the delivery

@@ -19,7 +19,7 @@ pub enum Checker {
     Order,
     /// A place in a queue has one value forever.
     OneValue,
-    /// A message group keeps its order, and holds up no other.
+    /// A message group keeps its order, and blocks no other group.
     FifoOrder,
     /// Lite topics come to those who subscribe to them.
     Lite,

@@ -1,5 +1,5 @@
 //! Messages of a message group come in the order in which they were sent, and a message group that is
-//! held up holds up no other.
+//! blocked does not block any other.
 //!
 //! A producer of a message group sends one message after the other, so the order of the first begins of
 //! their sends is the producing order. A delivery was decided at some moment before the end of its
@@ -8,7 +8,7 @@
 //! afterwards, since then it was not consumed, whatever became of its acknowledgement.
 //!
 //! A lite topic is a message group whose queue nobody else is in; its turn does not come before somebody
-//! subscribes to it. One that is held up must not hold up the others of its topic.
+//! subscribes to it. A blocked one must not block the others of its topic.
 //! A message waits for its turn only while somebody asks: consumers that are all at work are no delay.
 //!
 //! Groups that were not made for it (`Group` lines) consume concurrently and are not judged.
@@ -34,7 +34,7 @@ const TURN_MS_MAX: u64 = 6000;
 
 /// In each queue the messages of a message group lie in their order, all in one queue; each delivery of
 /// one finds the earlier ones consumed; and a message whose turn it is comes within
-/// `TURN_MS_MAX` while nothing is broken, whatever holds up the others.
+/// `TURN_MS_MAX` while nothing is broken, whatever blocks the others.
 pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
     let mut judge = Judge::new(Checker::FifoOrder);
     let lines = Line::all(view);
@@ -196,7 +196,7 @@ fn judge_deliveries(
         for (position, value) in line.messages.iter().enumerate() {
             positions.insert((name.0, value), (name, position));
             fronts.push(front_ns);
-            // What no replica has and nobody received does not stand in the way.
+            // A message that no replica has and nobody received blocks nothing.
             if places.contains_key(&(name.0, *value)) {
                 front_ns = front_ns.max(done_ns(consumed, (name.0, value)));
             }

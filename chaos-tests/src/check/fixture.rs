@@ -112,7 +112,7 @@ impl History {
     }
 
     /// Nothing is wrong with it: messages that keep an order, lie in a lite topic, come later, are decided about, are pulled
-    /// or become dead letters; and one fault, after which all go on.
+    /// or become dead letters; and one fault, after which all resume.
     pub fn good_features() -> Self {
         let mut history = Self::new();
         history.mark("warm_up").group("g", 2, true).status("n1", "leader", 1, 1, 1);

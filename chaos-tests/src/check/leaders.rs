@@ -9,7 +9,7 @@ use super::{Checker, Finding};
 
 /// In each term at most one node leads and all nodes believe in the same one. A node's term never
 /// goes back unless its disk was emptied. Its commit index, which it keeps in memory only, goes back
-/// at most when it was started anew; what it had applied it knew committed by its next status.
+/// at most when it was restarted; what it had applied it knew committed by its next status.
 ///
 /// A status is not read at one moment: its applied index may be some entries ahead of its commit
 /// index, so it is compared with the commit index of the next status as well.

@@ -4,7 +4,7 @@
 //! counts, and so may anything whose answer it did not get. What a client receives was decided after it
 //! asked first; an answer that was lost comes again although a subscription has ended since.
 //!
-//! Subscriptions survive faults: clients that say nothing again go on receiving soon after each.
+//! Subscriptions survive faults: clients that do not resubscribe resume receiving soon after each.
 //!
 //! Not here: the order within a lite topic and how long its messages wait (`fifo_order`), whether all of
 //! them came (`lost`).
@@ -21,7 +21,7 @@ use crate::history::{Action, Kind};
 /// After a fault has ended, something of lite topics comes within this.
 const GAP_NS_MAX: u64 = 5_000_000_000;
 
-/// Each delivery went to a client that subscribed to its lite topic, and deliveries go on soon after each
+/// Each delivery went to a client that subscribed to its lite topic, and deliveries resume soon after each
 /// fault, some of them to clients that subscribed before it.
 pub fn check(view: &View<'_>) -> Finding {
     let mut judge = Judge::new(Checker::Lite);

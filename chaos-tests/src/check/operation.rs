@@ -52,7 +52,7 @@ impl<'a> Operation<'a> {
 
 /// All operations in the order of their begins, and the lines that end what never began.
 ///
-/// A process that begins anew while an operation is open has given that one up: it stays unknown.
+/// A process that restarts while an operation is open has given that one up: it stays unknown.
 pub(super) fn pair(events: &[Event]) -> (Vec<Operation<'_>>, Vec<u64>) {
     let (mut operations, mut stray) = (Vec::<Operation<'_>>::new(), Vec::new());
     let mut open: HashMap<u32, usize> = HashMap::new();

@@ -2,7 +2,7 @@
 //!
 //! Not here: whether what was committed is delivered (`lost`), and lies in one place (`duplicate`).
 //!
-//! Decisions are `end_transaction` operations, of producers by themselves or when a broker asked. One
+//! Decisions are `end_transaction` operations, which producers send unprompted or when a broker asks. One
 //! whose outcome nobody knows may have counted.
 
 use std::collections::{BTreeMap, HashMap};

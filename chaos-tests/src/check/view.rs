@@ -201,7 +201,7 @@ impl<'a> View<'a> {
         self.deleted_topics.contains(topic)
     }
 
-    /// See [`View::is_topic_deleted`]: the group's progress may rightly begin anew.
+    /// See [`View::is_topic_deleted`]: the group's progress may legitimately reset.
     pub(super) fn is_group_deleted(&self, group: &str) -> bool {
         self.deleted_groups.contains(group)
     }
@@ -220,7 +220,7 @@ impl<'a> View<'a> {
     }
 
     /// Every value seen at a known place, in the order of lines for each kind. Deleted topics are
-    /// left out: their offsets begin anew.
+    /// left out: their offsets restart.
     pub(super) fn sightings(&self) -> impl Iterator<Item = Sighting<'a>> + '_ {
         let stored = self.stored.iter().map(|one| Sighting {
             place: one.place,

@@ -89,7 +89,7 @@ pub(super) fn windows(events: &[Event]) -> (Vec<Window<'_>>, Vec<u64>) {
     (windows, stray)
 }
 
-/// Whether the process of `node` may have been started anew between two observations: any fault may do
+/// Whether the process of `node` may have restarted between two observations: any fault may do
 /// that.
 pub(super) fn may_have_restarted(
     windows: &[Window<'_>],

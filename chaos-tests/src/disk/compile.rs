@@ -1,6 +1,6 @@
 //! Compiles the C files under `shim/`, once for each content, into Cargo's target directory.
 //!
-//! C, because both do what Rust does in unsafe code only: stand in front of functions of the C
+//! C, because both do what Rust does in unsafe code only: intercept functions of the C
 //! library, and issue ioctls.
 
 use std::ffi::OsString;

@@ -4,7 +4,7 @@
 //!
 //! - [`torn_write`] leaves bytes of a write that nobody was told about: it starts without them.
 //! - everything else takes from what was acknowledged: it gets that back from its peers, or refuses
-//!   to start and says which file; it never serves it, and never goes on as if it had not been there.
+//!   to start and says which file; it never serves it, and never continues as if it had not been there.
 //!
 //! Each function says what it did. The same seed on the same files does the same.
 //!

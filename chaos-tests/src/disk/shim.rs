@@ -147,9 +147,9 @@ impl Shim {
     }
 
     /// Replaces all settings, for the processes that run and those to come. Takes effect within a
-    /// call; a call that hangs or is delayed goes on when the new settings say so.
+    /// call; a call that hangs or is delayed resumes when the new settings say so.
     ///
-    /// The monotonic clock goes on from what it shows.
+    /// The monotonic clock continues from its current value.
     ///
     /// # Errors
     /// When a number is out of its range, or the path too long; nothing is changed then.

@@ -264,7 +264,7 @@ fn unmount(mount: &Path, limit: Duration) -> anyhow::Result<()> {
 fn clean_up(mount: &Path, image: &Path, limit: Duration) {
     if is_mounted(mount).unwrap_or(true) {
         // The data is not needed any more, so it is not worth writing; and a process that still
-        // uses it cannot go on.
+        // uses it cannot continue.
         let _cut = shut_down(&[mount]);
         if unmount(mount, limit).is_err() {
             // Goes when the last process that uses it ends, and the loop device with it.

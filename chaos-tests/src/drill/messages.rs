@@ -2,12 +2,12 @@
 //! transactions, pulling, and dead letters, all at once.
 //!
 //! Drills are data, so that most of these need no line of their own: [`under_messages`] makes of a drill
-//! the same one under another load. What has to be otherwise stands in [`OTHERWISE`], what is left out
+//! the same one under another load. The differences are in [`OTHERWISE`], the omissions
 //! in [`LEFT_OUT`] with the reason.
 //!
 //! Invariant, by a test: each fault that any drill makes is also made by one of these.
 //!
-//! Not here: one workload by itself at its full rate, which is in the catalogue (`fifo-kills` and so on).
+//! Not here: a single workload at its full rate, which is in the catalogue (`fifo-kills` and so on).
 
 use std::time::Duration;
 

@@ -37,7 +37,7 @@ pub struct Drill {
     pub workloads: fn() -> Vec<Box<dyn Workload>>,
     /// The faults, one after the other. All chance comes from the argument.
     pub plan: fn(&mut ChaCha8Rng) -> Vec<Step>,
-    /// How long the load goes on after the last fault, when everything is mended.
+    /// How long the load continues after the last fault, when everything is mended.
     pub load_after: Duration,
     /// Checkers that must have something to look at, beside the usual ones.
     pub requires: &'static [Checker],

@@ -12,7 +12,7 @@ use crate::disk::shim::{Counters, Settings};
 use crate::disk::{damage, volume};
 use crate::must;
 
-/// How long a process may take to end by itself after its disk failed.
+/// How long a process may take to exit on its own after its disk failed.
 const FENCE_LIMIT: Duration = Duration::from_secs(30);
 
 pub(super) async fn power_cut(
@@ -103,7 +103,7 @@ pub(super) async fn sick(
         must!(fences, "{} ended although it could wait", field.cluster.name(leader));
         field.cluster.restart(leader)?;
     } else if fences {
-        // A node that goes on after its disk failed may acknowledge what it does not have.
+        // A node that keeps running after its disk failed may acknowledge what it does not have.
         let name = field.cluster.name(leader);
         must!(count == 0, "{name} went on although {count} {what}");
     }
@@ -150,7 +150,7 @@ fn slow_flushes(field: &Field) -> anyhow::Result<u64> {
 /// What happens to the files of a follower while it is down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// Garbage after the last frame, as a write that was under way leaves it: the node goes on as before.
+    /// Garbage after the last frame, as a write that was under way leaves it: the node continues as before.
     TornWrite,
     /// The disk is new.
     Emptied,
@@ -196,7 +196,7 @@ pub(super) async fn damage(
     tokio::time::sleep(hold).await;
     field.cluster.caught_up(broker).await?;
     if matches!(loss, Loss::FlippedBit | Loss::CutTail) {
-        // What is gone may have been acknowledged: the node must not go on as if it had it.
+        // What is gone may have been acknowledged: the node must not continue as if it had it.
         let log = field.cluster.log_of(broker)?;
         must!(
             log[log_bytes..].contains("joins its group again"),

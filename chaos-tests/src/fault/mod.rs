@@ -60,7 +60,7 @@ pub enum Fault {
     Lag,
     /// All name servers are killed; at the end they start again, knowing nothing.
     KillNameServers,
-    /// All name servers stand still while another broker comes to lead, and wake up with the old route.
+    /// All name servers stall while another broker becomes leader, and wake up with the old route.
     StaleNameServers,
     /// Links carry nothing, in silence, as when a switch fails.
     Partition(Cut),
@@ -76,7 +76,7 @@ pub enum Fault {
     Damage(Loss),
     /// The disks of all brokers fill up until messages are refused; at the end there is room again.
     FullDisks,
-    /// The disks of all brokers fill up, and the brokers can make room by themselves.
+    /// The disks of all brokers fill up, and the brokers can free space automatically.
     TightDisks,
     /// One broker is behind, one loses its disk, and the leader, who alone has everything, is killed.
     Amnesia,

@@ -55,7 +55,7 @@ pub(super) async fn stale(field: &mut Field, hold: Duration) -> anyhow::Result<E
     for number in 0..count {
         field.cluster.signal_name_server(number, "CONT")?;
     }
-    // Whatever they say first: routes go out of date while they stand still, too.
+    // Whatever they say first: routes go out of date while they are paused, too.
     let first = terms(field).await?;
     field.cluster.leader().await?;
     let term = field.cluster.term().await?;

@@ -52,7 +52,7 @@ pub(super) async fn processor(field: &mut Field, hold: Duration) -> anyhow::Resu
     let seconds = began.elapsed().as_secs_f64();
     let share = used(field)?.saturating_sub(before).as_secs_f64() / f64::from(size) / seconds;
     let terms = field.cluster.term().await?.saturating_sub(term);
-    // An election that fails for lack of time causes the next one: this must not go on.
+    // An election that fails for lack of time causes the next one: this must not keep repeating.
     must!(terms as f64 <= seconds, "{terms} terms in {seconds:.1} s");
     let evidence =
         format!("each broker had {:.1} % of a processor; {terms} new terms", 100.0 * share);
@@ -70,7 +70,7 @@ const SPARE_BYTES: u64 = 16 << 20;
 /// What each request says that it has. Below the limit of a send: more is refused at once.
 const REQUEST_BYTES: u32 = 16 << 20;
 const REQUESTS: u32 = 64;
-/// How long a process without memory may go on.
+/// How long a process without memory may keep running.
 const END_LIMIT: Duration = Duration::from_secs(5);
 
 pub(super) async fn memory(field: &mut Field, hold: Duration) -> anyhow::Result<Effect> {
@@ -114,7 +114,7 @@ const KNOCKS: usize = 20;
 /// 10 ms at first and then longer, have less, and one that spins has thousands, on a busy machine too.
 const FAILURES_PER_S_MAX: f64 = 200.0;
 const FAILURES: &str = "raftmq_accept_errors_total";
-/// What a process that cannot go on ends with (docs: exit codes).
+/// The exit code of a process that cannot continue (docs: exit codes).
 const STORAGE_FAILED: i32 = 70;
 
 pub(super) async fn descriptors(field: &mut Field, hold: Duration) -> anyhow::Result<Effect> {

@@ -79,7 +79,7 @@ impl Recorder {
     }
 
     /// Adds what another program did and wrote down itself. Each line goes where it belongs in time,
-    /// and the file is written anew.
+    /// and the file is rewritten.
     ///
     /// # Errors
     /// The file could not be written; what it held before is still there.

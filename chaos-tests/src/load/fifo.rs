@@ -25,7 +25,7 @@ use crate::history::Kind;
 /// A message that was given back comes again after this.
 const GIVEN_BACK: Duration = Duration::from_secs(1);
 pub(super) const COUNT_MAX: i32 = 8;
-/// Of the messages of some message groups, one in so many is poison.
+/// In some message groups, one in this many messages is poison.
 const POISON_EVERY: u64 = 40;
 /// The first of them: soon.
 const POISON_FIRST: u64 = 4;

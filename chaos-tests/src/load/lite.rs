@@ -24,7 +24,7 @@ use crate::history::Kind;
 
 /// Between two lite topics that come into being.
 const BIRTH_INTERVAL: Duration = Duration::from_secs(4);
-/// Every so many lite topics, all members want one.
+/// All members want one in this many lite topics.
 const SHARED_EVERY: usize = 4;
 
 /// The group is called the same.

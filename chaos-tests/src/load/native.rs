@@ -1,9 +1,9 @@
 //! A client on the wire, for what the client library behind the operators' commands does not do: message
 //! groups, delays, transactions, pulling, lite topics.
 //!
-//! It knows all brokers, and goes on to the next one when the one it talks to does not answer. Each call
+//! It knows all brokers, and switches to the next one when the one it talks to does not answer. Each call
 //! is one attempt at one broker, so that a history has a line for each. A telemetry stream to each broker
-//! says who it is, brings the questions about half messages, and is opened anew when it ends.
+//! says who it is, brings the questions about half messages, and is reopened when it ends.
 //!
 //! Not here: what is sent and received when, which is the workload's; name servers, which these workloads
 //! do not try.
@@ -365,7 +365,7 @@ impl Client {
         self.judge(answer.await?.into_inner().status)
     }
 
-    /// What lies from an offset on, and where to go on.
+    /// Returns the messages from an offset on, and where to resume.
     pub(super) async fn pull(
         &self,
         (group, topic): (&str, &str),
@@ -467,7 +467,7 @@ pub(super) struct Receive<'a> {
 /// A message that was received.
 #[derive(Clone, Debug)]
 pub(super) struct Delivery {
-    /// As it stands in the history.
+    /// The delivery as the history records it.
     pub(super) seen: history::Delivery,
     pub(super) receipt_handle: String,
     lite_topic: Option<String>,
@@ -559,7 +559,7 @@ async fn keep_open(
             status: None,
             command: Some(Command::Settings(settings.clone())),
         };
-        // Never ends by itself: the stream is as long as the client.
+        // The stream never ends on its own: it lives as long as the client.
         let outgoing = futures::StreamExt::chain(
             futures::stream::iter([first]),
             futures::stream::pending::<v2::TelemetryCommand>(),

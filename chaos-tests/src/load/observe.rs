@@ -1,4 +1,4 @@
-//! Looks at every node while a run goes on, and at everything a node has when it is over.
+//! Looks at every node during a run, and at everything a node has when the run is over.
 
 use std::time::Duration;
 

@@ -109,7 +109,7 @@ impl Programs {
                 context.endpoints.join(";")
             }
             // They take such a list too, but that for Python makes all of it the name of the
-            // authority, `a:1,b:2`, which is none, and the servers refuse it.
+            // authority, `a:1,b:2`, which is invalid, and the servers refuse it.
             _ => context.endpoints.first().context("no endpoint")?.clone(),
         };
         for kind in client.consumers() {

@@ -23,7 +23,7 @@ use super::sender::PAUSE;
 use super::{Context, Queue, Workload};
 use crate::history::{Action, Operation};
 
-/// A call that was given up takes no effect after this: longer than any broker stands still.
+/// A call that was given up takes no effect after this: longer than any broker stalls.
 const SETTLED: Duration = Duration::from_secs(12);
 /// After a pull, how likely a place is left with the server, and how likely it is asked for. Asking is
 /// the likelier one: a leader that did not know of places left before it led would be told new ones too
@@ -169,7 +169,7 @@ impl Puller {
         }
     }
 
-    /// How many came, and where to go on.
+    /// Returns how many messages arrived, and where to resume.
     async fn pull(&mut self, from_offset: u64) -> Option<(usize, u64)> {
         let action = |deliveries, next_offset| Action::Pull {
             group: self.group.clone(),

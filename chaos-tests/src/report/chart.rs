@@ -10,7 +10,7 @@ use crate::history::{Action, Event};
 /// From the begin of a run to its end. The picture is scaled to the page.
 const WIDTH: f64 = 1000.0;
 
-/// The run is divided into so many bars.
+/// The chart divides the run into this many bars.
 const BARS: usize = 250;
 
 /// Width of a bar.

@@ -138,7 +138,7 @@ pub async fn a_message_group_that_is_out_holds_up_no_other(
     one_that_is_out_holds_up_no_other(stage, Lane::MessageGroup).await
 }
 
-/// The first red message is not acknowledged: the others go on, and red comes again, in order.
+/// The first red message is not acknowledged: the others continue, and red comes again, in order.
 pub async fn one_that_is_out_holds_up_no_other(
     stage: &Stage<'_>,
     lane: Lane,
@@ -165,7 +165,7 @@ pub async fn the_last_attempt_lets_a_message_group_go_on(stage: &Stage<'_>) -> a
     the_last_attempt_lets_others_go_on(stage, Lane::MessageGroup).await
 }
 
-/// The first red message always fails: the others go on, and the later red ones come after its last attempt.
+/// The first red message always fails: the others continue, and the later red ones come after its last attempt.
 pub async fn the_last_attempt_lets_others_go_on(
     stage: &Stage<'_>,
     lane: Lane,
@@ -175,14 +175,14 @@ pub async fn the_last_attempt_lets_others_go_on(
     let three = CreateGroupRequest { max_attempts: 3, backoff, ..Default::default() };
     let (topic, group) = lane.prepare(stage, three).await?;
     let failing = json!({ "failures": { "red-0": 99 } });
-    // The client for Go goes on with the next message of an answer when one fails: all red ones wait for its first receive.
+    // The Go client continues with the next message of an answer when one fails: all red ones wait for its first receive.
     let red_waits = stage.client == Client::Go && lane == Lane::MessageGroup;
     if red_waits {
         lane.send(stage, &topic, &["red-0", "red-1", "red-2"]).await?;
     }
     let consumer = lane.consumer(stage, &topic, &group, &["red", "green"], failing).await?;
     if !red_waits {
-        // Alone: some clients hold up all that came with it.
+        // Alone: some clients block all messages that arrived with it.
         lane.send(stage, &topic, &["red-0"]).await?;
     }
     driver.until_events(&consumer, 1).await?;
@@ -213,7 +213,7 @@ pub async fn ordered_messages_stay_in_order(stage: &Stage<'_>) -> anyhow::Result
     let producer = stage.name("producer");
     let consumers = [stage.name("one"), stage.name("other")];
     for consumer in &consumers {
-        // Of each ten one fails once, and holds up those behind it.
+        // One message in ten fails once and blocks those behind it.
         let failures: serde_json::Map<String, Value> =
             (0..COUNT).step_by(10).map(|it| (format!("{it:03}"), json!(1))).collect();
         let orderly = json!({ "kind": "orderly", "failures": failures });

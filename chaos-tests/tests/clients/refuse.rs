@@ -17,7 +17,7 @@ const TYPES: [(&str, MessageType); 4] = [
     ("transaction", MessageType::Transaction),
 ];
 
-/// Fails unless a server refused it with this code, or the client by itself with one of these words. Classic clients have
+/// Fails unless a server refused it with this code, or the client (locally) with one of these words. Classic clients have
 /// other codes, which count as words.
 pub fn ensure_refused<T>(
     outcome: anyhow::Result<T>,

@@ -1,6 +1,6 @@
 //! Starts requests, closed loop or on schedule, and records how long they take.
 //!
-//! Closed loop: a fixed number of callers, each starts anew when it has its answer.
+//! Closed loop: a fixed number of callers, each sends its next request when it has its answer.
 //! Open loop: request number n is due n / rate after the start. Callers take due requests in
 //! order; when all callers are busy, requests wait, and their latency grows from the moment they
 //! were due. So a server that stalls for a second shows a second, not one slow request.

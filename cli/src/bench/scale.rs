@@ -369,7 +369,7 @@ impl Scale {
         })
     }
 
-    /// Makes what is there all the time. Returns what is to go on until the end.
+    /// Makes what is there all the time. Returns the tasks that must run until the end.
     async fn set_up(&self, beside: Beside, count: usize) -> Result<Vec<AbortHandle>, Failure> {
         match beside {
             Beside::Consumers => {
@@ -416,7 +416,7 @@ impl Scale {
         Ok(Vec::new())
     }
 
-    /// Begins what goes on only while sends are measured.
+    /// Starts the tasks that run only while sends are measured.
     async fn start(&self, beside: Beside, count: usize) -> Result<Vec<AbortHandle>, Failure> {
         // Of both measurements.
         let turn = Duration::from_secs_f64(2.0 * (WARMUP_SECONDS + self.args.seconds));
@@ -570,7 +570,7 @@ impl Scale {
         Ok(consumers(&self.endpoint, name, name, CONSUMERS).await?)
     }
 
-    /// Makes a topic and a group of the same name, and sends so many messages: in a FIFO topic, of
+    /// Makes a topic and a group of the same name, and sends this many messages: in a FIFO topic, of
     /// one message group.
     async fn fill(
         &self,
@@ -611,7 +611,7 @@ fn topic(name: &str) -> CreateTopicRequest {
     CreateTopicRequest { name: name.to_owned(), ..Default::default() }
 }
 
-/// Makes so many calls, some of them at the same time.
+/// Makes `count` calls, some of them at the same time.
 async fn many<F>(count: usize, call: impl FnMut(usize) -> F) -> Result<(), Failure>
 where
     F: Future<Output = Result<(), Failure>>,
@@ -704,7 +704,7 @@ async fn scrape(address: String) {
     }
 }
 
-/// The page of metrics; empty if there is none.
+/// The metrics page; empty if it is unavailable.
 async fn metrics(address: &str) -> String {
     let ask = async {
         let mut connection = TcpStream::connect(address).await?;

@@ -208,7 +208,7 @@ impl Link {
         Ok(messages)
     }
 
-    /// Waits up to `wait` (in the server) for messages of a queue; also says where to go on.
+    /// Waits up to `wait` (in the server) for messages of a queue; also returns where to resume.
     pub(crate) async fn pull(
         &self,
         request: PullMessageRequest,

@@ -28,7 +28,7 @@ pub async fn route(address: &str, topic: &str) -> Result<Route, CallError> {
 /// How long a name server or broker takes to answer something for which it needs nobody else.
 ///
 /// # Errors
-/// [`CallError`] when there is none at `address`.
+/// [`CallError`] when no server answers at `address`.
 pub async fn round_trip(address: &str) -> Result<Duration, CallError> {
     let link = Link::new(address, Identity::generate(), REQUEST_TIMEOUT)?;
     let mut taken = Duration::ZERO;

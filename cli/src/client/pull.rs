@@ -30,7 +30,7 @@ pub struct PullOptions {
 pub struct Pulled {
     /// None when no message came in time. They have no receipt handle and no attempt.
     pub deliveries: Vec<Delivery>,
-    /// Where to go on.
+    /// The offset to resume from.
     pub next_offset: u64,
 }
 
@@ -73,7 +73,7 @@ impl Consumer {
         let broker_name = broker.map_or("", |broker| &broker.name);
         let deliveries =
             messages.into_iter().map(|message| Delivery::from_wire(message, broker_name)).collect();
-        // A server that found nothing may not say where to go on: at the same place.
+        // A server that found nothing may not say where to resume: then resume at the same place.
         let next_offset = next_offset.and_then(|next| u64::try_from(next).ok());
         Ok(Pulled { deliveries, next_offset: next_offset.unwrap_or(pull.offset) })
     }

@@ -1,7 +1,7 @@
 //! The telemetry stream to one broker: settings out, settings back, then kept open.
 //!
 //! Invariant: the stream is open as long as [`Session::is_alive`] says so; a broker that has ended
-//! it, or asks to be connected to anew, is greeted again before the next call.
+//! it, or asks the client to reconnect, is greeted again before the next call.
 //!
 //! Not here: checks of transactions and messages, which this client does not do.
 
@@ -188,7 +188,7 @@ impl OpenStream {
         self.alive.store(false, Ordering::Release);
     }
 
-    /// Carries out a command of the server; false when it wants to be connected to anew.
+    /// Carries out a command of the server; false when it wants the client to reconnect.
     fn obey(&self, command: &TelemetryCommand) -> bool {
         let answer = match &command.command {
             Some(Command::ReconnectEndpointsCommand(_)) => return false,

@@ -107,7 +107,7 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
     ended
 }
 
-/// Says hello once clients find a leader, then waits for a node that ends by itself.
+/// Says hello once clients find a leader, then waits for a node that stops on its own.
 async fn serve(
     args: &DevArgs,
     name_server: &NameServer,

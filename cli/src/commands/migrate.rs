@@ -1,7 +1,7 @@
 //! `raftmq migrate`: copies topics, consumer groups, messages and offsets from one cluster to another.
 //!
 //! Both ends speak the remoting protocol, so either may be RocketMQ or RaftMQ. Each queue is copied into one queue, in its
-//! order, and each copy says where it comes from: a migration that begins again goes on after the last one.
+//! order, and each copy says where it comes from: a restarted migration resumes after the last one.
 
 pub(super) mod offsets;
 pub(super) mod queue;
@@ -136,7 +136,7 @@ impl Migration {
         Ok(())
     }
 
-    /// Refuses to go on if a topic cannot be copied.
+    /// Refuses to continue if a topic cannot be copied.
     fn check(&mut self) -> Result<(), CallError> {
         let refused = self.topics.iter().position(|topic| topic.queues.is_err());
         refused.map_or(Ok(()), |at| self.topics.swap_remove(at).queues.map(drop))

@@ -34,7 +34,7 @@ use crate::output::OutputArgs;
 const APART: Duration = Duration::from_secs(2);
 /// The same for classic clients, which say every 5 s how far they are.
 const APART_CLASSIC: Duration = Duration::from_secs(6);
-/// The quickest of so many answers counts: what is slow once is something else.
+/// The quickest of this many answers counts: what is slow once is something else.
 const ANSWERS: usize = 3;
 
 const AFTER_HELP: &str = "\

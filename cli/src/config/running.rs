@@ -1,6 +1,6 @@
 //! The settings of a running broker, as operators see and change them.
 //!
-//! A restart has the same flags and environment variables, and reads the file anew.
+//! A restart has the same flags and environment variables, and rereads the file.
 //!
 //! Invariant: no secret key is told. `first_user` is left out, and so is what an unreadable file holds.
 
@@ -163,7 +163,7 @@ impl Settings for Running {
     }
 }
 
-/// Keys with their values; null where there is none.
+/// Keys with their values; null for a key without a value.
 type Fields = Map<String, Value>;
 
 fn fields(keys: &BrokerKeys) -> Fields {

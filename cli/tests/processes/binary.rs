@@ -218,7 +218,7 @@ fn topics_and_groups_that_come_during_a_migration_are_copied_too() {
     let (_new, new) = start_dev(&dir.path().join("new"), &["--auto-create-groups=false"]);
     let [(old_admin, old_client), (new_admin, new_client)] = [old, new].map(commands_of);
     old_admin("topic create first").json();
-    // It has other messages, cannot be copied, and does not hold up the others.
+    // It has other messages, cannot be copied, and does not block the others.
     for admin in [&old_admin, &new_admin] {
         admin("topic create taken --queues 1").json();
     }

@@ -414,7 +414,7 @@ fn founders_that_die_while_a_group_is_created_end_up_in_one_group() {
     }
 }
 
-/// So many milliseconds after all founders run.
+/// `moment` milliseconds after all founders run.
 fn found_while_some_die(moment: u64) {
     let mut cluster = Cluster::new(3);
     for node in 0..3 {
@@ -472,7 +472,7 @@ fn a_name_stays_with_the_group_that_had_it_first() {
     wait_for("the later group is refused again", || is_refused(&stray));
     assert_eq!(wait_for("there is a route", route), real.nodes[0].client());
 
-    // The group is created anew in the same place: no other one gets its name meanwhile.
+    // The group is recreated in the same place: no other one gets its name meanwhile.
     real.nodes[0].kill();
     std::fs::remove_dir_all(&real.nodes[0].dir).unwrap();
     create(&mut real);

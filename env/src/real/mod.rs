@@ -56,7 +56,7 @@ pub mod time {
         SystemTime::now()
     }
 
-    /// Time since the machine started. Unlike [`Instant`] it goes on while the machine is suspended.
+    /// Time since the machine started. Unlike [`Instant`] it keeps counting while the machine is suspended.
     pub fn since_boot() -> Duration {
         let time = rustix::time::clock_gettime(ClockId::Boottime);
         Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec.unsigned_abs() as u32)

@@ -66,7 +66,7 @@ impl Tables {
         options.set_level_zero_file_num_compaction_trigger(NEW_FILES);
         // Files of later levels are larger, so that few have to be open.
         options.set_target_file_size_multiplier(2);
-        // Each send looks for its message id, nearly always in vain. A Bloom filter says so without a search.
+        // Each send looks up its message id and nearly always misses. A Bloom filter says so without a search.
         options.set_memtable_prefix_bloom_ratio(0.02);
         options.set_memtable_whole_key_filtering(true);
         // There is one writer.
@@ -162,7 +162,7 @@ impl Tables {
     ///
     /// # Errors
     /// RocksDB's, as text; so below. After a flush has failed on a full disk, RocksDB refuses every write, even an empty
-    /// one. It checks every five seconds whether there is room again, and then resumes by itself.
+    /// one. It checks every five seconds whether there is room again, and then resumes automatically.
     pub fn write(&self, writes: &Writes) -> io::Result<()> {
         // RocksDB's interface takes the changes away, and they may have to be made again.
         self.written(self.db.write_opt(Writes::from_data(writes.data()), &self.write_options))
@@ -193,7 +193,7 @@ impl Tables {
         let mut options = FlushOptions::default();
         options.set_wait(false);
         match self.db.flush_opt(&options) {
-            // It cannot keep up, and flushes by itself as fast as it can.
+            // RocksDB cannot keep up, and already flushes automatically as fast as it can.
             Err(error) if error.kind() == rocksdb::ErrorKind::TryAgain => Ok(()),
             // It flushes when there is room.
             Err(error) if error.as_ref().contains(NO_SPACE) => Ok(()),

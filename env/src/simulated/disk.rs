@@ -1,7 +1,7 @@
 //! A disk that loses what was not flushed.
 //!
 //! Each file has the bytes that readers see and the bytes on the platter; `fdatasync` makes them
-//! equal. Changes of directories stand in a journal until a directory is flushed; the journal is kept
+//! equal. A journal holds directory changes until a directory is flushed; the journal is kept
 //! in order, as ext4 and XFS do. At a crash chance decides how much of the journal and which sectors
 //! of the unflushed bytes got there, torn writes included. What a file gained is kept from its front
 //! (those file systems move the size on as data arrives), unless the disk was told otherwise.
@@ -215,7 +215,7 @@ impl Disk {
     /// Takes a file or directory away. No process may be running.
     ///
     /// # Errors
-    /// There is none.
+    /// The path does not exist.
     pub fn lose(&self, path: &Path) -> io::Result<()> {
         let (directory, name) = self.parent(path)?;
         let mut directory = directory.lock();

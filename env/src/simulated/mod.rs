@@ -1,6 +1,6 @@
 //! A whole group in one thread: its nodes, their disks and links, in virtual time.
 //!
-//! Everything runs on one tokio runtime whose clock is paused: when no task can go on, time jumps to
+//! Everything runs on one tokio runtime whose clock is paused: when no task can make progress, time jumps to
 //! the next timer. So nothing here waits, and one seed gives one run. What chance decides is drawn
 //! from one generator ([`draw`]); every event is noted in one trace whose hash tells two runs apart.
 //!

@@ -1,4 +1,4 @@
-//! A simulated process: who runs, who stands still, who is dead.
+//! A simulated process: running, paused or dead.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -58,7 +58,7 @@ struct Inner {
 
 enum Life {
     Running,
-    /// Stands still; these tasks wanted to run.
+    /// The process is paused; these tasks wanted to run.
     Paused(Vec<Waker>),
     Dead,
 }
@@ -194,7 +194,7 @@ impl Process {
         }
     }
 
-    /// Lets it stand still, as SIGSTOP does.
+    /// Pauses the process, as SIGSTOP does.
     pub fn pause(&self) {
         let mut life = self.0.life.lock();
         if matches!(*life, Life::Running) {
@@ -203,7 +203,7 @@ impl Process {
         }
     }
 
-    /// Lets it go on.
+    /// Resumes the process.
     pub fn resume(&self) {
         let wakers = {
             let mut life = self.0.life.lock();

@@ -1,7 +1,7 @@
 //! The tables as an ordered map in memory, with files on the simulated disk as RocksDB has them.
 //!
 //! Without a write-ahead log: what was written since the last flush is lost with the process, all of it
-//! or nothing, and chance decides when it flushes by itself.
+//! or nothing, and chance decides when it flushes automatically.
 //!
 //! | file | what it is |
 //! |---|---|
@@ -241,7 +241,7 @@ impl Open {
             return Err(io::Error::other(error.clone()));
         }
         self.write_file(files, keys).inspect_err(|error| {
-            // As RocksDB, it goes on when there is room again.
+            // Like RocksDB, it resumes when there is room again.
             if error.kind() != io::ErrorKind::StorageFull {
                 files.failed = Some(error.to_string());
             }

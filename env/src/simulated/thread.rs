@@ -1,7 +1,7 @@
 //! Threads, as far as a simulation in one thread needs them: calls that take time.
 //!
 //! Each poll of a task runs on a stack of its own. A call in the middle of it can wait ([`pass`]): the
-//! stack is put aside, locks held, and the others go on, as when a thread waits for its disk.
+//! stack is put aside, locks held, and the others continue, as when a thread waits for its disk.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -181,7 +181,7 @@ where
                 if outcome.is_pending() {
                     self.state = State::Rests(future);
                     if waited {
-                        // Whoever woke the task meanwhile woke it in vain.
+                        // Any wake-up during the wait had no effect.
                         context.waker().wake_by_ref();
                     }
                 }

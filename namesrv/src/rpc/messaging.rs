@@ -35,7 +35,7 @@ use crate::route_table::RouteTable;
 use super::SharedTable;
 use super::relay::Relay;
 
-/// Broker groups that are told something at the same time: one that hangs must not hold up the others. Each takes a place
+/// Broker groups that are told something at the same time: one that hangs must not block the others. Each takes a place
 /// among all relayed calls.
 const GROUPS_AT_ONCE: usize = 8;
 
@@ -309,7 +309,7 @@ impl MessagingService for Messaging {
         let held = HeldRequest::of(&request);
         let (metadata, extensions, commands) = request.into_parts();
         let commands: Parts<TelemetryCommand> = Box::pin(commands.map(move |command| {
-            // It goes on to the broker.
+            // The command is forwarded to the broker.
             if let Some(held) = &held {
                 held.clear();
             }

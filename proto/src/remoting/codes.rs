@@ -182,7 +182,7 @@ pub const SERVICE_NOT_AVAILABLE: i32 = 14;
 pub const TOPIC_NOT_EXIST: i32 = 17;
 /// No message arrived in time.
 pub const PULL_NOT_FOUND: i32 = 19;
-/// Nothing passed the filter: go on at another offset.
+/// Nothing passed the filter: continue at another offset.
 pub const PULL_RETRY_IMMEDIATELY: i32 = 20;
 /// The queue does not have the offset.
 pub const PULL_OFFSET_MOVED: i32 = 21;

@@ -2,7 +2,7 @@
 //!
 //! A classic client belongs to a queue as long as its route says so, and asks for routes every 30 s. So a group of nodes
 //! has a fixed number of broker names, whatever its nodes are: a queue belongs to one name forever, and the address of
-//! a name is that of a follower that lives, while there are two. Any node serves any name. The reasons stand in
+//! a name is that of a follower that lives, while there are two. Any node serves any name. The reasons are in
 //! `docs/decisions/0017`.
 
 use std::cmp::Reverse;

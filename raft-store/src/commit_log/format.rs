@@ -1,6 +1,6 @@
 //! Bytes of a segment file: header, entry frames, footer.
 //!
-//! All integers are little-endian. The layouts also stand in `docs/formats.md`.
+//! All integers are little-endian. `docs/formats.md` also describes the layouts.
 //!
 //! Segment header, 64 bytes:
 //!

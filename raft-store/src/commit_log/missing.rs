@@ -1,4 +1,4 @@
-//! Entries that the log lacks although this node may have acknowledged them, and a log that goes on without them until
+//! Entries that the log lacks although this node may have acknowledged them, and a log that continues without them until
 //! they are fetched.
 
 use std::io;
@@ -92,7 +92,7 @@ impl CommitLog {
         missing.is_some_and(|(_, next)| next == applied.index + 1)
     }
 
-    /// Puts empty entries in the place of those that are lost up to `applied`, for a group that goes on without them.
+    /// Puts empty entries in the place of those that are lost up to `applied`, for a group that continues without them.
     ///
     /// # Errors
     /// The log is failing.
@@ -105,7 +105,7 @@ impl CommitLog {
         self.flush().await
     }
 
-    /// Lets the log go on after `applied`, where the tables are. [`Self::missing`] tells what is to be fetched.
+    /// Lets the log continue after `applied`, where the tables are. [`Self::missing`] tells what is to be fetched.
     ///
     /// # Errors
     /// The log is failing.

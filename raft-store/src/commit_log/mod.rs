@@ -312,7 +312,7 @@ impl CommitLog {
             config,
         });
         let last = match written_next.checked_sub(1) {
-            // A purged one need not be there: the log may go on after entries that are lost.
+            // A purged one need not be there: the log may continue after lost entries.
             Some(index) if meta.purged.is_none_or(|purged| purged.index < index) => {
                 let frames = shared.read_file(index, index + 1, 0).map_err(io::Error::from)?;
                 frames.first().map(|(frame, _)| LogPosition { term: frame.term, index })
@@ -386,12 +386,12 @@ impl CommitLog {
         self.shared.view.read().meta.purged
     }
 
-    /// The first entry that Raft still knows, or the next one when there is none.
+    /// The first entry that Raft still knows, or the next one if Raft knows no entry.
     pub(crate) fn raft_first(&self) -> u64 {
         self.purged().map_or(0, |purged| purged.index + 1)
     }
 
-    /// The last entry, or the purged one when there is none after it.
+    /// The last entry, or the purged one if no entry follows it.
     pub fn last(&self) -> Option<LogPosition> {
         self.shared.view.read().last
     }
@@ -584,7 +584,7 @@ impl CommitLog {
         staged: Option<PathBuf>,
     ) -> io::Result<()> {
         if self.position(position.index).is_ok_and(|own| own == position) {
-            // The log goes on after `position` with entries that are as good. Only older ones are new, and after a
+            // The log continues after `position` with entries that are as good. Only older ones are new, and after a
             // crash on the way some of them are there.
             let first = self.message_first();
             // With fewer than it kept, retention has gone on meanwhile, and has no use for older ones.

@@ -155,7 +155,7 @@ impl CommitLog {
         (term <= last.term).then_some(LogPosition { term, index })
     }
 
-    /// Reads about `bytes` of closed segments from entry `next` on, and returns where to go on.
+    /// Reads about `bytes` of closed segments from entry `next` on, and returns where to resume.
     ///
     /// # Errors
     /// See [`ReadError`].

@@ -124,7 +124,7 @@ impl StagedLog {
         Ok(())
     }
 
-    /// Goes on after the entry at `index`, which no other node has. Between two segments of a log, it counts as damaged.
+    /// Continues after the entry at `index`, which no other node has. Between two segments of a log, it counts as damaged.
     ///
     /// # Errors
     /// The disk's.

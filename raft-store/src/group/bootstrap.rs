@@ -53,7 +53,7 @@ use tonic::Status;
 
 /// Between two questions of a node that has just started.
 const ASK_INTERVAL: Duration = Duration::from_millis(150);
-/// How long that goes on. A removed node must not keep its peers busy.
+/// How long that lasts. A removed node must not keep its peers busy.
 const EAGER: Duration = Duration::from_secs(10);
 /// By when another founder has heard of a new group.
 const FIRST_JOIN: Duration = Duration::from_millis(500);
@@ -252,7 +252,7 @@ fn compare_clocks(
     }
 }
 
-/// Whether the clock of a node counts: it is a voter of the group with this id. While there is none (0), it is one of any
+/// Whether the clock of a node counts: it is a voter of the group with this id. With no id yet (0), it is a voter of any
 /// group, or will be one.
 fn has_clock_of_voter(status: &wire::NodeStatusResponse, group_id: u64) -> bool {
     let is_voter = status.is_member && status.membership == "voter";
@@ -557,7 +557,7 @@ impl Member {
 
     /// Makes sure that the leader's log continues what was committed here; `sent` are positions in that log.
     ///
-    /// With `flush = async`, a majority that loses its power can lose what it had acknowledged. The group goes on
+    /// With `flush = async`, a majority that loses its power can lose what it had acknowledged. The group continues
     /// without it, and so must this node: it starts again without its tables.
     pub(crate) fn check_history(
         &self,

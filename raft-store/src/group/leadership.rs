@@ -82,7 +82,7 @@ pub(super) fn watch(member: Arc<Member>) -> watch::Receiver<Leadership> {
                 }
                 changed
             });
-            // A leader that could not yet confirm its leadership tries again by itself.
+            // A leader that could not yet confirm its leadership retries automatically.
             let wait_max = match *sender.borrow() {
                 _ if !member.is_admitted() => CONFIRM_INTERVAL,
                 Leadership::None => CONFIRM_INTERVAL,
@@ -255,7 +255,7 @@ async fn campaign_if_leader_is_dead(member: &Member, leader: NodeId) {
     }
     tracing::info!(leader, "the leader refuses connections: standing for election");
     metrics::counter!("raftmq_elections_on_broken_connection_total").increment(1);
-    // The message a leader sends when it hands over; its lease no longer stands in the way.
+    // The message a leader sends when it hands over; its lease no longer blocks the election.
     let request = TransferLeaderRequest::<TypeConfig>::new(
         now.vote,
         own,

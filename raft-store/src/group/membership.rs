@@ -368,7 +368,7 @@ async fn ask_owner(place: &Node, request: &wire::JoinRequest) -> Result<Owner, J
         Ok(status) if status.volume_id == place.volume_id => taken(),
         Ok(_) => Ok(Owner::Another),
         Err(refusal) if volume_of(&refusal) == Some(place.volume_id.as_str()) => taken(),
-        // A process that stands still takes connections.
+        // A stalled process still accepts connections.
         Err(_) if asked.elapsed() >= ASK_TIMEOUT && connects(address).await => Err(JoinError(
             Reason::NotNow,
             format!(

@@ -612,7 +612,7 @@ impl RaftHandle {
         }
     }
 
-    /// Resolves when Raft has stopped by itself, with the reason.
+    /// Resolves when Raft has stopped on its own, with the reason.
     pub async fn failed(&self) -> RaftEnd {
         // The full metrics change with each entry and tick; these only with votes and members.
         let mut metrics = self.member.raft.server_metrics();

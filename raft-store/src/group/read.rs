@@ -12,7 +12,7 @@ use crate::commit_log::ReadError;
 use crate::commit_log::format::FRAME_HEADER_BYTES;
 use crate::state::StateStore;
 
-/// Longest wait for the repair of a damaged entry. It goes on afterwards.
+/// Longest wait for the repair of a damaged entry. The repair continues afterwards.
 const REPAIR_WAIT: Duration = Duration::from_secs(5);
 /// Threads that may wait for the disk at once. The runtime needs its others for different work.
 const READS_MAX: usize = 64;

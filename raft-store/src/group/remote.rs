@@ -4,7 +4,7 @@
 //! same whichever node writes it, since the entries are committed.
 //!
 //! All readers of an object share one fetch, and fetched objects stay in memory up to a limit in bytes. When a reader
-//! goes on from one object to the next, the objects after that are fetched ahead.
+//! moves from one object to the next, the objects after that are fetched ahead.
 //!
 //! Not here: when entries go there, and when they are deleted there (the broker decides, and has the group note it).
 
@@ -47,7 +47,7 @@ const OBJECT_BYTES: usize = 4 << 20;
 const AHEAD_MAX: usize = 8;
 /// Requests to the store at a time. Each has a thread that may wait.
 const REQUESTS_MAX: usize = 16;
-/// Longest wait of a consumer. The fetch goes on, and the next try finds it done.
+/// Longest wait of a consumer. The fetch continues, and the next try finds it done.
 const READ_WITHIN: Duration = Duration::from_secs(5);
 /// Time from the beginning of a fetch that failed to the next one of the same object.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -168,7 +168,7 @@ impl RemoteLog {
             }
             None => {
                 let frames = self.clone().load(segment).boxed().shared();
-                // It goes on when nobody waits any longer.
+                // The fetch continues even if no reader is waiting.
                 task::spawn(frames.clone());
                 let begun = Instant::now();
                 let object = Fetched { next_index, bytes, begun, is_read, frames: frames.clone() };

@@ -356,7 +356,7 @@ impl Connection {
         let sent = Arc::new(AtomicU64::new(0));
         let counter = sent.clone();
         let input = WithoutSpareCommits::new(input);
-        // Requests end with the answers. By itself this stream would go on, and take some that are for the next one.
+        // Requests end with the answers. Otherwise this stream would continue and take requests meant for the next one.
         let (open, closed) = oneshot::channel::<()>();
         let requests = input.map(move |rpc| {
             counter.fetch_add(1, Ordering::Relaxed);
@@ -412,7 +412,7 @@ struct WithoutSpareCommits<S> {
     is_first: bool,
     /// The newest that was held back, and until when.
     held: Option<(AppendEntriesRequest<TypeConfig>, Instant)>,
-    /// Goes on when entries come, and is set anew only when it has ended: that wakes a thread, and would be done for
+    /// Keeps running when entries arrive, and is reset only after it expires: that wakes a thread, and would be done for
     /// each entry.
     timer: Pin<Box<Sleep>>,
 }

@@ -67,7 +67,7 @@ impl Repairer {
     /// done, which may take until another node is back.
     ///
     /// # Errors
-    /// `damage` itself, if it is none of the bytes on disk or no other node exists that could help.
+    /// `damage` itself, if it does not concern the bytes on disk or no other node exists that could help.
     async fn begin(&self, damage: ReadError) -> Result<watch::Receiver<()>, ReadError> {
         let ReadError::Corrupt { path, .. } = &damage else { return Err(damage) };
         if !self.log.can_rejoin() {
@@ -210,7 +210,7 @@ pub(crate) async fn scrub(repairer: Repairer, interval: Duration) {
             continue;
         };
         next = range.end;
-        // The look goes on meanwhile: no other node may have the entries for now.
+        // The scan continues meanwhile: no other node may have the entries for now.
         if let Err(error) = repairer.check(range, pause).await
             && let Err(error) = repairer.begin(error).await
         {

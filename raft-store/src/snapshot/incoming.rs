@@ -43,7 +43,7 @@ pub struct Incoming {
 /// A snapshot that has arrived completely and is not yet part of this node.
 pub(crate) struct Arrived {
     pub(crate) files: SnapshotFiles,
-    /// Entries of this node's own log that go on belonging to it.
+    /// Entries of this node's own log that remain part of it.
     keep: Range<u64>,
     staged: PathBuf,
 }

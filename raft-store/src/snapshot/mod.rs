@@ -48,7 +48,7 @@ const HELD_AFTER_READ: Duration = Duration::from_secs(60);
 /// The same while the follower says that it is still installing what it has fetched. A follower whose disk hangs
 /// must not keep the log from being trimmed.
 const HELD_WHILE_INSTALLING: Duration = Duration::from_secs(3600);
-/// The same before the first piece is fetched. Short: offers go on for as long as a follower is down.
+/// The same before the first piece is fetched. Short: offers continue for as long as a follower is down.
 const HELD_AFTER_OFFER: Duration = Duration::from_secs(5);
 /// Pause after the disk had no room for a snapshot, until Raft may ask for the next one.
 const FULL_PAUSE: Duration = Duration::from_secs(1);

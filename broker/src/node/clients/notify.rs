@@ -117,7 +117,7 @@ impl Clients {
             }
         }
         for (group, id, address, stream) in streams {
-            // One that has no room looks by itself within 20 s.
+            // A client whose stream is full checks on its own within 20 s.
             self.tell(&id, &address, &stream, Notice::MembersChanged(group.clone()));
         }
     }

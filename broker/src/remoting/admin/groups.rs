@@ -331,7 +331,7 @@ pub(super) fn topics(session: &Session, request: &Frame) -> Result<String, Refus
     Ok(json!({ "topicList": topics }).to_string())
 }
 
-/// Sets a group back or forth in a topic. Its members go on from there after some seconds.
+/// Sets a group back or forth in a topic. Its members resume from there after a few seconds.
 ///
 /// Asked of each broker name in turn: the first resets the queues of all. Members stop for 10 s at each notice.
 pub(super) async fn reset(

@@ -148,7 +148,7 @@ pub(super) fn config(session: &Session, asked: &Asked, request: &Frame) -> Resul
     let (state, name) = (session.service.node.state.read(), request.text("topic"));
     let topic = state.topic(name).ok_or_else(|| Refusal::TopicNotFound(name.to_owned()))?;
     let mut config = of(&topic.record, asked.queues(topic).count());
-    // `raftmq mirror` marks copies with it. A topic that is made anew under its name has another one.
+    // `raftmq mirror` marks copies with it. A topic recreated under the same name has a different id.
     config["attributes"]["raftmq.id"] =
         json!(format!("{broker_group_id:016x}.{}", topic.record.id));
     // It makes no topic of a type that this protocol has no name for.

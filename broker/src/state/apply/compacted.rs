@@ -1,6 +1,6 @@
 //! Compacted topics: of each key they keep the newest message.
 //!
-//! Such a message has a timer, as what waits has, and so retention writes its record anew before its segment goes. The
+//! Such a message has a timer, as what waits has, and so retention rewrites its record before deleting its segment. The
 //! timer of a deletion is due some time later, and then the key is forgotten; all others are never due.
 //!
 //! A consumer that has a message when it is replaced may still acknowledge it. Otherwise the delivery ends with its

@@ -99,7 +99,7 @@ impl Step<'_> {
     ) {
         state.consumptions.unsubscribe_lite(ids, client_id, queue_id);
         self.batch.delete(&keys::lite_subscription_key(ids, queue_id, client_id));
-        // Another one may go on with it.
+        // Another subscriber may continue with it.
         self.lite.push((ids.1, queue_id));
     }
 
@@ -190,8 +190,8 @@ impl Step<'_> {
         self.batch.put(&key, &record.encode_to_vec());
     }
 
-    /// Where the group goes on in a lite topic: where it was, or where it was made to begin; a client
-    /// that subscribes anew may say otherwise.
+    /// Where the group resumes in a lite topic: where it was, or where it was made to begin; a client
+    /// that starts a new subscription may say otherwise.
     fn begin_lite(
         &mut self,
         state: &mut State,

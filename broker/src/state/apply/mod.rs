@@ -66,7 +66,7 @@ use crate::state::command::NewMessage;
 use crate::state::command::Release;
 
 /// Called after entries were applied, with (topic id, queue id) of queues that have messages which somebody may
-/// take, and of lite topics where something changed that lets somebody go on. Both are sorted. Must not wait.
+/// take, and of lite topics where a change lets somebody continue. Both are sorted. Must not wait.
 pub type Wake = Box<dyn Fn(&[(u32, u32)], &[(u32, u32)]) + Send + Sync>;
 
 /// The broker's [`Apply`]: changes the shared state and wakes who waits for it.

@@ -61,7 +61,7 @@ impl Step<'_> {
         }
         state.consumptions.reset(ids, queue_id, offset);
         self.put_progress(state, ids, queue_id);
-        // A consumer that commits its offset holds up nobody.
+        // A consumer that commits its offset blocks nobody.
         if offset < before || had_in_flight {
             state.consumption(ids).reset_at = self.position.index;
             self.stored.push((ids.1, queue_id));

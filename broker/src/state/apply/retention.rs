@@ -61,7 +61,7 @@ impl Step<'_> {
             self.trim_queue(state, topic_id, queue_id, min);
         }
         if let Some(count) = partly.or_else(|| self.forget_moved(state, before)) {
-            // The next trim goes on.
+            // The next trim continues the work.
             return Ok(CommandReply::Moved { count });
         }
         state.trimmed_before = state.trimmed_before.max(before);

@@ -94,7 +94,7 @@ impl Step<'_> {
         CommandReply::Fired(fired)
     }
 
-    /// The first `count` timers in the order in which they fire, as far as there are so many up to
+    /// The first `count` timers in the order in which they fire, if that many are due by
     /// `until_ms`, and otherwise one after that. None is due before `from_ms`: those that were are deleted, and would
     /// be looked at again and again.
     fn first_timers(&self, from_ms: u64, until_ms: u64, count: usize) -> Vec<wire::Timer> {

@@ -16,7 +16,7 @@ use super::retention::DELETED_SINGLY_MAX;
 use super::table;
 use crate::state::Queue;
 
-/// Cursors of groups that one command adds with new queues: what one entry may hold up others for.
+/// Cursors of groups that one command adds with new queues: limits how long one entry blocks others.
 const CURSORS_ADDED_MAX: usize = 500;
 
 impl Step<'_> {

@@ -752,7 +752,7 @@ impl Model {
         }
     }
 
-    /// The record of a timer is written anew, if that is still set.
+    /// Rewrites the record of a timer, if the timer is still set.
     fn carry(&mut self, timer: &wire::Timer) {
         self.record_count += 1;
         let same = |it: &Timer| it.due_ms == timer.due_ms && it.order == timer.log_index;

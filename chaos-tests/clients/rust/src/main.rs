@@ -47,7 +47,7 @@ async fn main() {
             println!("{answer}");
         });
     }
-    // Tasks of the client that wait for a dead broker would hold up the runtime.
+    // Tasks of the client that wait for a dead broker would block the runtime.
     std::process::exit(0);
 }
 

@@ -172,7 +172,7 @@ impl Worker {
             add(&self.tally.refused);
         })?;
         add(&self.tally.sent);
-        // A server that does not read any more must not hold up the others.
+        // A server that has stopped reading must not block the others.
         let written = tokio::time::timeout(ANSWER_LIMIT, stream.write_all(&input.bytes)).await;
         match (written, input.manner) {
             (Ok(Err(_)), _) => _ = add(&self.tally.closed),

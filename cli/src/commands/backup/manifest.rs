@@ -1,4 +1,4 @@
-//! What belongs to a backup, as it stands in its manifest.
+//! The contents of a backup, as its manifest lists them.
 
 use raftmq_broker::command;
 use raftmq_raft_store::commit_log::format::Frame;

@@ -165,7 +165,7 @@ mod tests {
         let place = directory.path().join("new");
         keeps_what_it_is_given(place.to_str().unwrap()).await;
         assert!(Store::open("").is_err());
-        // What is damaged is stored anew.
+        // Damaged data is stored again.
         let store = Store::open(place.to_str().unwrap()).unwrap();
         let content = store.put(b"hello").await.unwrap();
         std::fs::write(place.join(content.name()), "jello").unwrap();

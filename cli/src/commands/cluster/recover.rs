@@ -1,7 +1,7 @@
 //! `raftmq cluster recover`: a new group from what is left of one whose majority is gone for good.
 //!
 //! What only the lost nodes had is lost, so this is refused while one of them, or a survivor, may still run. It is also
-//! refused where it was done before: there would be two groups that go on from one.
+//! refused where it was done before: one group would split into two.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -108,7 +108,7 @@ fn read(directory: &Path, output: OutputArgs) -> Result<Survivor, Failure> {
     })
 }
 
-/// A majority that comes back would go on as the old group, beside the new one.
+/// A majority that comes back would continue as the old group, beside the new one.
 async fn check_that_nobody_runs(best: &Survivor, others: &[Survivor]) -> Result<(), Failure> {
     let survivors = std::iter::once(best).chain(others);
     let members: BTreeSet<_> = survivors.flat_map(|it| &it.members).collect();

@@ -125,7 +125,7 @@ fn follows(now: Option<i64>, offset: i64, last: Option<i64>) -> bool {
     now.is_none_or(|now| now == 0 || now < offset || Some(now) == last)
 }
 
-/// Where a group goes on in a queue; `None`: it has not begun with it.
+/// Where a group resumes in a queue; `None`: it has not begun with it.
 pub async fn get(
     cluster: &Cluster,
     topic: &str,

@@ -130,7 +130,7 @@ impl QueueCopy {
         self.progress.lock().trouble.clone()
     }
 
-    /// Where a group goes on in the copy, if it goes on at `offset` in the original; `None`: the copy is not that far.
+    /// Where a group resumes in the copy, if it resumes at `offset` in the original; `None`: the copy is not that far.
     pub async fn translate(&self, offset: i64) -> Result<Option<i64>, CallError> {
         let (shift, shift_from) = {
             let progress = self.progress.lock();
@@ -380,7 +380,7 @@ impl QueueCopy {
         let request =
             request.with("h", flag).with("i", properties).with("m", false).with_body(body);
         match self.store(request.clone()).await {
-            // RaftMQ takes no body that consumers cannot decompress. The copy goes on with it as it is.
+            // RaftMQ takes no body that consumers cannot decompress. Copying continues with the body unchanged.
             Err(error)
                 if error.is(codes::MESSAGE_ILLEGAL) && record.system_flag & COMPRESSION != 0 =>
             {
@@ -433,7 +433,7 @@ pub async fn bound(
     answer.number("offset").ok_or_else(|| CallError::Malformed(queue.broker.clone()))
 }
 
-/// Where to go on after a pull. Without records the answer says it: what is older was deleted, or is no message.
+/// Where to resume after a pull. Without records the answer says it: what is older was deleted, or is no message.
 pub fn next_offset(answer: &Frame, records: &[Record]) -> Option<i64> {
     let after_last = records.last().map(|last| last.queue_offset + 1);
     after_last.or(answer.number("nextBeginOffset"))

@@ -185,7 +185,7 @@ pub async fn make_topic(
     Err(CallError::Impossible(format!("topic {topic} was created, and not all brokers know it")))
 }
 
-/// Names a topic of a RaftMQ forever: it has another id when it is made anew, and so it has in a restored cluster.
+/// Names a topic of a RaftMQ forever: the id changes when the topic is recreated, and also in a restored cluster.
 pub async fn topic_id(cluster: &Cluster, topic: &str, broker: &str) -> Result<String, CallError> {
     let settings = settings_at(cluster, topic, broker).await?.ok_or_else(|| {
         CallError::NotFound(format!("topic {topic} does not exist any more at broker {broker}"))

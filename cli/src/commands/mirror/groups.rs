@@ -24,7 +24,7 @@ const AT_ONCE_MAX: usize = 16;
 struct Progress {
     /// Whether it got messages in the last minute or two.
     is_active: bool,
-    /// By topic and queue: where it goes on, and where the queue ends.
+    /// By topic and queue: where the group resumes, and where the queue ends.
     offsets: BTreeMap<(String, Queue), (i64, i64)>,
 }
 
@@ -61,7 +61,7 @@ pub async fn copy_all(
     copies.collect::<Vec<_>>().await.into_iter().collect()
 }
 
-/// Goes on with the next queue after an error: a broker that is down delays only its own queues. Returns the first error.
+/// Continues with the next queue after an error: a broker that is down delays only its own queues. Returns the first error.
 async fn copy(
     clusters: &[Arc<Cluster>; 2],
     brokers: &[Vec<String>; 2],

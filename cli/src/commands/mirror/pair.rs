@@ -1,6 +1,6 @@
 //! One queue in both clusters: what comes into it in one is copied to the other, and never back.
 //!
-//! How far each way is stands in the cluster from which it leads, as the offset of a consumer group that the two clusters
+//! Each direction stores its progress in its source cluster, as the offset of a consumer group that the two clusters
 //! have for this. So their metrics tell how far the mirror is behind.
 
 use std::convert::Infallible;
@@ -118,7 +118,7 @@ impl Pair {
         }
     }
 
-    /// Finds where both ways go on. Returns the group that notes it, and what copies on each way.
+    /// Finds where both directions resume. Returns the group that notes it, and what copies on each way.
     async fn begin(&self) -> Result<(String, [QueueCopy; 2]), CallError> {
         let id = |at: usize| {
             settings::topic_id(&self.clusters[at], &self.topic, &self.queues[at].broker)
@@ -129,7 +129,7 @@ impl Pair {
         let (one, other) = tokio::try_join!(self.range(0), self.range(1))?;
         let ranges = [one, other];
         let (one, other) = tokio::try_join!(self.noted(0, &group), self.noted(1, &group))?;
-        // A queue that was made anew has no offsets.
+        // A recreated queue has no offsets.
         let noted = one.zip(other).map(|(one, other)| [one, other]);
         let is_new = noted.is_none() && ranges.iter().any(Range::is_empty);
         let (one, other) = tokio::try_join!(
@@ -290,7 +290,7 @@ impl Pair {
         }
     }
 
-    /// Brings a group that goes on at `offset` in cluster `way` to the same message in the other one, where it is at `now`.
+    /// Brings a group that resumes at `offset` in cluster `way` to the same message in the other one, where it is at `now`.
     pub async fn bring(
         &self,
         way: usize,

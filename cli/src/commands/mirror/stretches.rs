@@ -1,4 +1,4 @@
-//! Where a consumer group goes on in the other cluster.
+//! Where a consumer group resumes in the other cluster.
 //!
 //! Two queues that mirror each other hold the same messages, but not always in the same order: while producers send to
 //! both, each has its own messages first. So an offset is translated only as far as everything before it is consumed.
@@ -50,7 +50,7 @@ impl Stretches {
         }
     }
 
-    /// Where a group goes on in the target that goes on at `offset` in the source. `None`: it is further behind than what
+    /// Where a group resumes in the target if it resumes at `offset` in the source. `None`: it is further behind than what
     /// is known.
     pub fn translate(&self, offset: i64) -> Option<i64> {
         let stretch = self.0.iter().rev().find(|stretch| stretch.source <= offset)?;

@@ -278,7 +278,7 @@ mod tests {
 
     use super::*;
 
-    /// A queue with so many messages that are ready, in flight, in flight again, and held back.
+    /// A queue with the given numbers of messages that are ready, in flight, in flight again, and held back.
     fn queue(max_offset: u64, [ready, inflight, retry, held]: [u64; 4]) -> QueueProgress {
         QueueProgress {
             topic: "orders".to_owned(),

@@ -43,7 +43,7 @@ pub(super) enum Node {
     },
 }
 
-/// A value that stands in the condition itself.
+/// A literal value in the condition.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Literal {
     Null,

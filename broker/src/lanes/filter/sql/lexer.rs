@@ -67,7 +67,7 @@ const KEYWORDS: [(&str, Keyword); 12] = [
     ("TRUE", Keyword::True),
 ];
 
-/// A word and the bytes of the text it stands in.
+/// A word and its byte range in the text.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Lexeme<'a> {
     pub(super) token: Token<'a>,

@@ -1,7 +1,7 @@
 //! Conditions of SQL92 over the properties of a message, as RocketMQ understands them.
 //!
 //! A condition is compiled once ([`Expression::parse`]) and then asked about many messages. The
-//! grammar and the rules stand in `docs/filters.md`; [`lexer`] knows words, [`parser`] sentences,
+//! grammar and the rules are documented in `docs/filters.md`; [`lexer`] knows words, [`parser`] sentences,
 //! [`evaluate`] meaning, and [`properties`] what a message shows.
 //!
 //! Invariants: no text makes parsing or evaluation panic or run out of stack, since neither nests

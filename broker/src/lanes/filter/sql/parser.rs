@@ -2,7 +2,7 @@
 //!
 //! From the loosest to the tightest: OR; AND; `=`, `<>`, IS NULL; orderings, BETWEEN, IN, searches;
 //! signs and NOT; parentheses. What can never be true for the kinds of its operands is an error
-//! here, so that the evaluator needs no rule for it and nobody waits for messages in vain.
+//! here, so that the evaluator needs no rule for it and nobody waits for messages that can never match.
 
 use std::collections::BTreeSet;
 
