@@ -223,7 +223,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let log = CommitLog::open(LogConfig::for_test(directory.path().join("log")));
         let log = log.unwrap();
-        let free = net::Listener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        // While this is held no other test gets the number, and it is free at another address.
+        let held = net::Listener::bind("127.0.0.1:0").unwrap();
+        let free = std::net::SocketAddr::from(([127, 0, 0, 2], held.local_addr().unwrap().port()));
         let starting = EarlyEntries {
             log: log.clone(),
             snapshots: SnapshotDirectory::open(directory.path().join("snapshots")).unwrap(),
