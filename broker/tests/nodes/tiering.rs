@@ -169,9 +169,8 @@ async fn a_log_that_is_too_large_and_cannot_move_deletes_nothing_in_the_store() 
         config.retention_interval = Duration::from_millis(5);
     })
     .await;
-    for topic in ["t", "new"] {
-        cluster.create(topic, "g").await;
-    }
+    cluster.create("t", "g").await;
+    cluster.create("new", "other").await;
     send(&cluster, "t", MESSAGES).await;
     wait_for("closed segments are in the store only", async || has_moved_all(&cluster, 0)).await;
     cluster.stop_node(0).await;
