@@ -93,9 +93,9 @@ async fn old_messages_on_a_slow_disk_hold_up_no_other_client() -> anyhow::Result
     let brokers = group.cluster.client_addresses();
     let options = ProducerOptions::new(brokers.clone(), "t");
     let producer = Producer::start(options.clone()).await?;
-    // One after the other, so that each has to be read separately.
+    // One after the other, and so large that each needs a read of its own.
     for _ in 0..300 {
-        producer.send(&OutgoingMessage::new("x")).await?;
+        producer.send(&OutgoingMessage::new("x".repeat(64 << 10))).await?;
     }
     producer.close().await;
     // Then none of them is in memory.
