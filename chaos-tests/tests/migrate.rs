@@ -124,7 +124,10 @@ async fn a_topic_moves_with_its_groups_and_back() -> anyhow::Result<()> {
     for command in [
         "updateSubGroup -c DefaultCluster -g gone",
         "cloneGroupOffset -s readers -d gone -t orders",
+        // Otherwise version 5.5 creates it again while it deletes it.
+        "updateBrokerConfig -c DefaultCluster -k autoCreateSubscriptionGroup -v false",
         "deleteSubGroup -c DefaultCluster -g gone",
+        "updateBrokerConfig -c DefaultCluster -k autoCreateSubscriptionGroup -v true",
     ] {
         let args = Vec::from_iter(command.split(' '));
         before.ask("mqadmin", "mqadmin", json!({ "args": args })).await?;
