@@ -23,6 +23,8 @@ use crate::state::command;
 pub(crate) struct Remembered {
     /// Queue and offset; `None`: it was in no queue then.
     pub(crate) position: Option<(u32, u64)>,
+    /// The queue that its sender was told, also without a position.
+    pub(super) queue_id: u32,
     pub(crate) time_ms: u64,
     /// Set when it was delayed then.
     pub(crate) timer: Option<wire::Timer>,
@@ -34,8 +36,9 @@ pub(crate) fn by_message_id(
     topic_id: u32,
     message_id: &[u8],
 ) -> Vec<Remembered> {
+    let key = |time_ms| keys::message_id_key(time_ms, topic_id, message_id);
     let hours = hours(store, table::MESSAGE_ID);
-    hours.filter_map(|time_ms| in_hour(store, time_ms, topic_id, message_id)).collect()
+    hours.filter_map(|time_ms| Some(remembered(&store.get(&key(time_ms))?))).collect()
 }
 
 /// The message of which a send with this id would be a repetition at `now_ms`.
@@ -46,24 +49,32 @@ pub(crate) fn in_window(
     now_ms: u64,
 ) -> Option<Remembered> {
     let start_ms = now_ms.saturating_sub(DEDUP_WINDOW_MS);
-    let hours = (start_ms / BUCKET_MS..=now_ms / BUCKET_MS).rev();
-    let mut found = hours.filter_map(|hour| in_hour(store, hour * BUCKET_MS, topic_id, message_id));
-    found.find(|it| it.time_ms >= start_ms)
+    since(|key| store.get(key), topic_id, message_id, start_ms, now_ms)
 }
 
-fn in_hour(
-    store: &StateStore,
-    time_ms: u64,
+/// The newest that is remembered of a message id from `start_ms` on. `get` reads the tables.
+pub(super) fn since(
+    get: impl Fn(&[u8]) -> Option<Vec<u8>>,
     topic_id: u32,
     message_id: &[u8],
+    start_ms: u64,
+    now_ms: u64,
 ) -> Option<Remembered> {
-    let value = store.get(&keys::message_id_key(time_ms, topic_id, message_id))?;
-    let (queue_id, offset) = (keys::u32_at(&value, 0), keys::u64_at(&value, 4));
-    Some(Remembered {
+    (start_ms / BUCKET_MS..=now_ms / BUCKET_MS)
+        .rev()
+        .filter_map(|hour| get(&keys::message_id_key(hour * BUCKET_MS, topic_id, message_id)))
+        .map(|value| remembered(&value))
+        .find(|it| it.time_ms >= start_ms)
+}
+
+fn remembered(value: &[u8]) -> Remembered {
+    let (queue_id, offset) = (keys::u32_at(value, 0), keys::u64_at(value, 4));
+    Remembered {
         position: (offset != NO_OFFSET).then_some((queue_id, offset)),
-        time_ms: keys::u64_at(&value, 12),
-        timer: (value.len() > 20).then(|| keys::timer_at(&value, 20)),
-    })
+        queue_id,
+        time_ms: keys::u64_at(value, 12),
+        timer: (value.len() > 20).then(|| keys::timer_at(value, 20)),
+    }
 }
 
 /// Calls `visit` with the positions of one hour that have a key with this hash, an hour at a time and the

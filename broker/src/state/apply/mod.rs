@@ -53,6 +53,7 @@ pub(crate) use self::retention::read_ahead;
 use super::First;
 use super::SharedState;
 use super::State;
+use super::finding;
 use super::keys;
 use super::keys::IndexEntry;
 use super::keys::table;
@@ -337,18 +338,10 @@ impl Step<'_> {
     /// Where the message was stored, when its id was seen within the window.
     fn sent_before(&self, topic_id: u32, message_id: &Bytes) -> Option<Sent> {
         let window_start = self.time_ms.saturating_sub(DEDUP_WINDOW_MS);
-        let buckets = window_start / keys::BUCKET_MS..=self.time_ms / keys::BUCKET_MS;
-        for bucket in buckets.rev() {
-            let key = keys::message_id_key(bucket * keys::BUCKET_MS, topic_id, message_id);
-            if let Some(value) = self.get(&key)
-                && keys::u64_at(&value, 12) >= window_start
-            {
-                let (queue_id, offset) = (keys::u32_at(&value, 0), keys::u64_at(&value, 4));
-                let timer = (value.len() > 20).then(|| keys::timer_at(&value, 20));
-                return Some(Sent { queue_id, offset, repeated: true, timer });
-            }
-        }
-        None
+        let get = |key: &[u8]| self.get(key);
+        let first = finding::since(get, topic_id, message_id, window_start, self.time_ms)?;
+        let offset = first.position.map_or(NO_OFFSET, |(_, offset)| offset);
+        Some(Sent { queue_id: first.queue_id, offset, repeated: true, timer: first.timer })
     }
 
     fn remember(&mut self, topic_id: u32, message_id: &[u8], sent: &Sent) {
