@@ -5,12 +5,11 @@
 //!
 //! A follower reads a backlog itself, and only tells the leader ([`NotePull`]).
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use raftmq_raft_store::Leadership;
 use raftmq_raft_store::ProposeError;
-use raftmq_raft_store::RecordPlace;
 use raftmq_raft_store::commit_log::ReadError;
 use raftmq_raft_store::state::StateStore;
 use serde::Deserialize;
@@ -32,8 +31,8 @@ use crate::lanes::Filter;
 use crate::lanes::Lane;
 use crate::lanes::is_quick;
 use crate::lanes::judge_all;
+use crate::log::Record;
 use crate::node::Node;
-use crate::node::decode;
 use crate::node::memory::HeldAnswer;
 use crate::state;
 use crate::state::IndexEntry;
@@ -185,7 +184,8 @@ impl Call for Pull {
             let count = *allowed.as_ref().unwrap_or(&0);
             let lane = || node.lanes.lane(term, (group_id, found.topic_id));
             let judging = self.filter.needs_properties().then(lane);
-            let pulled = self.read(node, caller, judging.as_deref(), &found, offset, count).await;
+            let pulled =
+                self.read(node, &caller.answer, judging.as_deref(), &found, offset, count).await;
             let read_count = pulled.as_ref().map_or(0, |pulled| pulled.messages.len());
             node.rates.received(group_id, rate_max, count, read_count);
             let pulled = pulled?;
@@ -227,13 +227,12 @@ struct Picked {
 }
 
 impl Picked {
-    /// Counts the messages as memory of the answer, and says where they lie. If others have taken the room meanwhile, it
-    /// drops them and resumes at `from`.
-    fn hold(&mut self, answer: &HeldAnswer, from: u64) -> Vec<RecordPlace> {
+    /// Counts the messages as memory of the answer. If others have taken the room meanwhile, it drops them and resumes
+    /// at `from`.
+    fn hold(&mut self, answer: &HeldAnswer, from: u64) {
         if !self.entries.is_empty() && !answer.try_hold(self.bytes) {
             *self = Self { next_offset: from, ..Self::default() };
         }
-        self.entries.iter().map(|(_, entry)| entry.record()).collect()
     }
 
     fn is_full(&self, count: usize) -> bool {
@@ -270,13 +269,16 @@ impl Pull {
         if self.offset >= found.queue.max as i64 - self.count as i64 || !caller.answer.has_room() {
             return None;
         }
-        let read = self.read(node, caller, None, &found, self.offset, self.count);
+        // Counted apart: a read that is given up keeps running on its thread, while the leader's answer is counted.
+        let reading = node.memory.answer(&caller.client_id, &caller.address);
+        let read = self.read(node, &reading, None, &found, self.offset, self.count);
         let Ok(pulled) = tokio::time::timeout(FOLLOWER_READS_WITHIN, read).await else {
             *node.read_slowly_at.lock() = Some(Instant::now());
             return None;
         };
         let pulled = pulled.ok()?;
         let sizes = Vec::from_iter(pulled.sizes());
+        caller.answer.hold(sizes.iter().sum::<u64>() as usize);
         // Without its filter it is small, and the memory of the answer stays counted while it is relayed.
         let pull = Self { filter: Filter::All, ..self.clone() };
         let note = NotePull { pull, topic_id: found.topic_id, sizes };
@@ -309,15 +311,15 @@ impl Pull {
         u64::try_from(self.offset).ok()
     }
 
-    /// Picks at most `count` messages from an offset on, and reads their records. New ones are in memory.
+    /// Picks at most `count` messages from an offset on, and reads them. New ones are in memory.
     async fn pick(
         &self,
         node: &Node,
-        caller: &Caller,
+        answer: &Arc<HeldAnswer>,
         found: &Found,
         from: u64,
         count: usize,
-    ) -> (Picked, Vec<Result<Bytes, ReadError>>) {
+    ) -> (Picked, Vec<Result<Record, ReadError>>) {
         let Found { topic_id, queue_id, queue } = *found;
         let mut picked = Picked { next_offset: from, ..Picked::default() };
         {
@@ -331,10 +333,11 @@ impl Pull {
             }
         }
         if picked.next_offset >= queue.max || picked.is_full(count) {
-            let places = picked.hold(&caller.answer, from);
-            return (picked, node.raft.read_records(places).await);
+            picked.hold(answer, from);
+            let read = node.read_all(picked.entries.iter().map(|(_, entry)| entry)).await;
+            return (picked, read);
         }
-        let (filter, answer) = (self.filter.clone(), caller.answer.clone());
+        let (filter, answer) = (self.filter.clone(), answer.clone());
         let look_up = move |store: &StateStore| {
             let next = picked.next_offset;
             state::index_entries(store, topic_id, queue_id, next, queue.max, |offset, entry| {
@@ -345,17 +348,18 @@ impl Pull {
                 // What may be left was taken out.
                 picked.next_offset = queue.max;
             }
-            let places = picked.hold(&answer, from);
+            picked.hold(&answer, from);
+            let places = Vec::from_iter(picked.entries.iter().map(|(_, entry)| entry.record()));
             (picked, places)
         };
-        node.raft.look_up_records(look_up).await
+        node.look_up_all(look_up).await
     }
 
     /// Reads at most `count` messages; fewer when the filter has to look at them, for which it waits in `judging`.
     async fn read(
         &self,
         node: &Node,
-        caller: &Caller,
+        answer: &Arc<HeldAnswer>,
         judging: Option<&Lane>,
         found: &Found,
         offset: i64,
@@ -363,9 +367,8 @@ impl Pull {
     ) -> Result<Pulled, Refusal> {
         let Found { topic_id, queue_id, queue } = *found;
         let from = offsets::within(offset, queue)?;
-        let (Picked { entries, mut next_offset, .. }, records) =
-            self.pick(node, caller, found, from, count).await;
-        let read = Vec::from_iter(records.into_iter().map(|record| record.and_then(decode)));
+        let (Picked { entries, mut next_offset, .. }, read) =
+            self.pick(node, answer, found, from, count).await;
         let is_quick = is_quick([&self.filter], read.iter().flatten());
         let read = entries.iter().map(|(_, entry)| entry.dead_letter).zip(read).collect();
         let turn = match judging.filter(|_| !entries.is_empty()) {
@@ -570,7 +573,7 @@ mod tests {
         let pull = Pull::for_test(0, Duration::ZERO);
         let (caller, found) =
             (Caller::for_test(&node), offsets::find_queue(&node, "t", 0).unwrap());
-        let read = async || pull.read(&node, &caller, None, &found, 0, 32).await.unwrap();
+        let read = async || pull.read(&node, &caller.answer, None, &found, 0, 32).await.unwrap();
         assert_eq!(read().await.messages.len(), 1);
         let other = node.memory.answer(&caller.client_id, &caller.address);
         other.hold(32 << 20);

@@ -31,6 +31,7 @@ use raftmq_proto::route::to_be_created;
 use raftmq_raft_store::Leadership;
 use raftmq_raft_store::ProposeError;
 use raftmq_raft_store::RaftHandle;
+use raftmq_raft_store::RecordPlace;
 use raftmq_raft_store::commit_log::ReadError;
 use raftmq_raft_store::state::StateStore;
 use tokio::sync::watch;
@@ -291,8 +292,16 @@ impl Node {
         &self,
         entries: impl Iterator<Item = &IndexEntry>,
     ) -> Vec<Result<Record, ReadError>> {
-        let records = self.raft.read_records(entries.map(IndexEntry::record).collect()).await;
-        records.into_iter().map(|record| record.and_then(decode)).collect()
+        decode_all(self.raft.read_records(entries.map(IndexEntry::record).collect()).await)
+    }
+
+    /// The same for records that `look_up` finds in the tables first, on the same thread.
+    pub(crate) async fn look_up_all<T: Send + 'static>(
+        &self,
+        look_up: impl FnOnce(&StateStore) -> (T, Vec<RecordPlace>) + Send + 'static,
+    ) -> (T, Vec<Result<Record, ReadError>>) {
+        let (found, records) = self.raft.look_up_records(look_up).await;
+        (found, decode_all(records))
     }
 
     /// Resolves with what `find` finds about topics and groups as this node has applied them.
@@ -349,8 +358,12 @@ impl Node {
 }
 
 /// The message in a record that was read.
-pub(crate) fn decode(record: Bytes) -> Result<Record, ReadError> {
+fn decode(record: Bytes) -> Result<Record, ReadError> {
     Record::decode(record).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error).into())
+}
+
+fn decode_all(records: Vec<Result<Bytes, ReadError>>) -> Vec<Result<Record, ReadError>> {
+    records.into_iter().map(|record| record.and_then(decode)).collect()
 }
 
 /// A topic as it is listed in routes.

@@ -349,10 +349,10 @@ mod tests {
         let (caller, stop) = (Caller::for_test(&node), node.stop.clone());
         let (_leaders, leadership) = watch::channel(Leadership::None);
         let service = Service::new(Node { leadership, ..node });
-        let (topic, group, wait) = ("t".to_owned(), "g".to_owned(), Duration::from_secs(9));
+        let wait = Duration::from_secs(9);
         let receive = Receive {
-            topic: topic.clone(),
-            group: group.clone(),
+            topic: "t".to_owned(),
+            group: "g".to_owned(),
             filter: Filter::All,
             count: 1,
             wait,
@@ -361,9 +361,7 @@ mod tests {
             attempt_hash: 0,
             one_per_message_group: false,
         };
-        let (filter, queue_id, offset, count, commit) = (Filter::All, 0, 7, 1, None);
-        let pull =
-            Pull { topic, group, queue_id, offset, filter, count, wait, commit, commit_at: None };
+        let pull = Pull::for_test(7, wait);
         stop.cancel();
         let (received, pulled) =
             tokio::join!(service.call(&caller, &receive), service.call(&caller, &pull));

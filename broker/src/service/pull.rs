@@ -34,6 +34,7 @@ impl Service {
     /// # Errors
     /// See [`Self::call`].
     pub(crate) async fn pull(&self, caller: &Caller, pull: &Pull) -> Result<Pulled, Refusal> {
+        // Not left to `call`: this node reads before it makes one, and makes none for a reader that may continue.
         self.node.allow(&caller.access, pull.subject())?;
         if let Some((pulled, note)) = Box::pin(pull.read_at_follower(&self.node, caller)).await
             && self.is_allowed(caller, note).await
@@ -94,7 +95,9 @@ mod tests {
         let (follower, caller) = (Node { leadership, ..node.clone() }, Caller::for_test(&node));
         let read = async |offset| {
             let pull = Pull::for_test(offset, Duration::ZERO);
-            pull.read_at_follower(&follower, &caller).await.map(|(_, note)| note)
+            let (pulled, note) = pull.read_at_follower(&follower, &caller).await?;
+            assert_eq!((pulled.messages.len(), pulled.next_offset), (32, 32));
+            Some(note)
         };
         assert!(read(1).await.is_none(), "only the leader knows that there is no more");
         let (service, late) = (Service::new(node.clone()), read(0).await.unwrap());
