@@ -14,8 +14,7 @@ pub fn flush_log_at_end(flush_log: fn()) {
     let _first = FLUSH_LOG.set(flush_log);
 }
 
-/// Ends the process at once, with exit code 70. The rest of the group keeps running, and whoever supervises
-/// this process starts it again.
+/// Ends the process at once, with exit code 70. The other nodes keep running, and the supervisor restarts this process.
 ///
 /// Without what runs at an ordinary exit: that would take RocksDB apart while other threads are in it,
 /// and end in an abort.

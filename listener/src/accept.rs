@@ -25,8 +25,8 @@ use crate::handshake::handshake;
 use crate::limits::Limits;
 use crate::metrics::PortMetrics;
 use crate::metrics::Refusal;
-use crate::places::ConnectionPlace;
-use crate::places::Places;
+use crate::places::ConnectionSlot;
+use crate::places::ConnectionSlots;
 use crate::tls;
 use crate::tls::Certificates;
 use crate::tls::Role;
@@ -37,7 +37,7 @@ pub struct Listener {
     tls: Option<Certificates>,
     role: Option<Role>,
     limits: Limits,
-    places: Arc<Places>,
+    places: Arc<ConnectionSlots>,
     name: &'static str,
     classic: Option<mpsc::Sender<Connection>>,
 }
@@ -64,13 +64,13 @@ impl Listener {
 
     fn new(tcp: TcpListener, tls: Option<Certificates>) -> Self {
         let limits = Limits::default();
-        let places = Places::new(limits.connections_max);
+        let places = ConnectionSlots::new(limits.connections_max);
         Self { tcp, tls, role: None, limits, places, name: "clients", classic: None }
     }
 
     /// Replaces the default limits.
     pub fn limits(mut self, limits: Limits) -> Self {
-        self.places = Places::new(limits.connections_max);
+        self.places = ConnectionSlots::new(limits.connections_max);
         self.limits = limits;
         self
     }
@@ -162,7 +162,7 @@ struct Acceptor {
     tls: Option<Certificates>,
     role: Option<Role>,
     protocol: Protocol,
-    places: Arc<Places>,
+    places: Arc<ConnectionSlots>,
     limits: Limits,
     metrics: PortMetrics,
     classic: Option<mpsc::Sender<Connection>>,
@@ -215,7 +215,7 @@ impl Acceptor {
     }
 
     /// Finds out which protocol a new client speaks, and hands the connection out.
-    async fn open(self: Arc<Self>, tcp: TcpStream, peer: SocketAddr, mut place: ConnectionPlace) {
+    async fn open(self: Arc<Self>, tcp: TcpStream, peer: SocketAddr, mut place: ConnectionSlot) {
         let Self { protocol, metrics, ready, .. } = &*self;
         // Answers are small and wait for nothing: without this, Nagle's algorithm holds them back.
         let Ok(()) = tcp.set_nodelay(true) else { return };

@@ -24,7 +24,7 @@ use crate::connect::Stream;
 use crate::handshake::Opened;
 use crate::metrics::OpenGuard;
 use crate::places::Caller;
-use crate::places::ConnectionPlace;
+use crate::places::ConnectionSlot;
 
 /// What every HTTP/2 client sends first (RFC 9113, section 3.4).
 pub(crate) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -38,7 +38,7 @@ pub struct Connection {
     local_address: SocketAddr,
     /// Whether [`Self::reset_unless_shut_down`] is in effect.
     resets: bool,
-    place: ConnectionPlace,
+    place: ConnectionSlot,
     _open: OpenGuard,
 }
 
@@ -83,7 +83,7 @@ impl Connection {
     pub(crate) fn new(
         opened: Opened,
         local_address: SocketAddr,
-        mut place: ConnectionPlace,
+        mut place: ConnectionSlot,
         open: OpenGuard,
     ) -> Self {
         let Opened { transport, role, read, .. } = opened;

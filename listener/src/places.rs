@@ -33,8 +33,8 @@ use crate::tls::Role;
 /// time for nothing, and loses its connection.
 const TAKEN_BACK_MAX: usize = 4096;
 
-/// The places of one port, or of several that share them.
-pub(crate) struct Places {
+/// The slots of one port, or of several that share them.
+pub(crate) struct ConnectionSlots {
     free: Arc<Semaphore>,
     next_id: AtomicU64,
     open: Mutex<Open>,
@@ -60,8 +60,8 @@ impl Open {
     }
 }
 
-/// A taken place. Dropping it makes room.
-pub(crate) struct ConnectionPlace {
+/// A taken slot. Dropping it makes room.
+pub(crate) struct ConnectionSlot {
     caller: Caller,
     /// `None`: it had to make room.
     replaced: Option<oneshot::Receiver<()>>,
@@ -77,7 +77,7 @@ pub struct Caller {
     pub role: Role,
     id: u64,
     state: Arc<State>,
-    places: Arc<Places>,
+    places: Arc<ConnectionSlots>,
 }
 
 /// What all requests of a connection know of it.
@@ -114,7 +114,7 @@ pub struct BegunCall {
     is_answered: bool,
 }
 
-impl Places {
+impl ConnectionSlots {
     pub(crate) fn new(count: usize) -> Arc<Self> {
         Arc::new(Self {
             free: Arc::new(Semaphore::new(count.min(Semaphore::MAX_PERMITS))),
@@ -124,15 +124,12 @@ impl Places {
     }
 
     /// A free place, if there is one.
-    pub(crate) fn take(self: &Arc<Self>, address: SocketAddr) -> Option<ConnectionPlace> {
+    pub(crate) fn take(self: &Arc<Self>, address: SocketAddr) -> Option<ConnectionSlot> {
         Some(self.place(address, self.free.clone().try_acquire_owned().ok()?))
     }
 
     /// The place of a connection that has to make room, if there is one.
-    pub(crate) async fn take_over(
-        self: &Arc<Self>,
-        address: SocketAddr,
-    ) -> Option<ConnectionPlace> {
+    pub(crate) async fn take_over(self: &Arc<Self>, address: SocketAddr) -> Option<ConnectionSlot> {
         let oldest = self.open.lock().replaced()?;
         // Its task notices at once and gives the place back. Who waits for it before that gets it: a port that shares
         // the places would take it otherwise.
@@ -145,17 +142,17 @@ impl Places {
         self: &Arc<Self>,
         address: SocketAddr,
         permit: OwnedSemaphorePermit,
-    ) -> ConnectionPlace {
+    ) -> ConnectionSlot {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, replaced) = oneshot::channel();
         self.open.lock().strangers.insert(id, sender);
         let (role, state) = (Role::Stranger, Arc::default());
         let caller = Caller { address, role, id, state, places: self.clone() };
-        ConnectionPlace { caller, replaced: Some(replaced), _permit: permit }
+        ConnectionSlot { caller, replaced: Some(replaced), _permit: permit }
     }
 }
 
-impl ConnectionPlace {
+impl ConnectionSlot {
     pub(crate) fn caller(&self) -> &Caller {
         &self.caller
     }
@@ -196,7 +193,7 @@ impl ConnectionPlace {
     }
 }
 
-impl Drop for ConnectionPlace {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         let Caller { id, places, .. } = &self.caller;
         let Open { strangers, kept } = &mut *places.open.lock();
@@ -283,7 +280,7 @@ mod tests {
     #[tokio::test]
     async fn the_oldest_that_is_not_kept_makes_room() {
         let address = SocketAddr::from(([127, 0, 0, 1], 1));
-        let places = Places::new(3);
+        let places = ConnectionSlots::new(3);
         let [kept, mut older, mut newer] = [(); 3].map(|()| places.take(address).unwrap());
         kept.caller.keep_connection();
         assert!(places.take(address).is_none());
@@ -305,7 +302,7 @@ mod tests {
     #[tokio::test]
     async fn a_client_without_calls_makes_room_when_all_are_kept() {
         let address = SocketAddr::from(([127, 0, 0, 1], 1));
-        let places = Places::new(2);
+        let places = ConnectionSlots::new(2);
         let [used, mut unused] = [(); 2].map(|()| places.take(address).unwrap());
         let calls = [&used, &unused].map(|place| {
             place.caller.keep_connection();
@@ -326,7 +323,7 @@ mod tests {
     #[tokio::test]
     async fn who_takes_back_more_calls_than_it_lets_be_answered_is_cut_off() {
         let address = SocketAddr::from(([127, 0, 0, 1], 1));
-        let mut place = Places::new(1).take(address).unwrap();
+        let mut place = ConnectionSlots::new(1).take(address).unwrap();
         let caller = place.caller().clone();
         caller.keep_connection();
         caller.begin_call().answered();
@@ -339,7 +336,7 @@ mod tests {
     #[tokio::test]
     async fn who_does_not_read_its_answers_is_cut_off() {
         let address = SocketAddr::from(([127, 0, 0, 1], 1));
-        let mut place = Places::new(1).take(address).unwrap();
+        let mut place = ConnectionSlots::new(1).take(address).unwrap();
         let call = place.caller().begin_call();
         let read = call.part(Bytes::from_static(b"read"));
         let unread = call.part(Bytes::from_static(b"unread"));
