@@ -558,7 +558,7 @@ fn consumers_go_on_in_the_other_cluster_of_a_mirror_that_was_killed() {
     let [(admin, client), (other_admin, other_client)] = [one, other].map(commands_of);
     let mirror = || {
         let [one, other] = &addresses;
-        let topics = ["orders", "chat", "urgent"];
+        let topics = ["orders", "chat", "urgent", "grown"];
         let arguments = [&["mirror", one, other, "--interval=200ms"][..], &topics].concat();
         Server::start(&mut command(&arguments))
     };
@@ -580,6 +580,8 @@ fn consumers_go_on_in_the_other_cluster_of_a_mirror_that_was_killed() {
     admin("topic create orders --queues 1").json();
     admin("topic create chat --type lite").json();
     admin("topic create urgent --type priority").json();
+    admin("topic create grown --type mixed --queues 1").json();
+    admin("topic update grown --queues 3").json();
     admin("group create readers").json();
     for number in 1..=6 {
         retry(|| client(&format!("message send orders {number}")));
@@ -645,6 +647,16 @@ fn consumers_go_on_in_the_other_cluster_of_a_mirror_that_was_killed() {
     for of_another_type in ["chat", "urgent"] {
         assert_eq!(other_admin(&format!("topic describe {of_another_type}")).code(), 3);
     }
+
+    // Message groups stay in the one queue that the original began with.
+    assert_eq!(other_admin("topic describe grown").json()["queues"].as_array().unwrap().len(), 3);
+    for group in 1..=6 {
+        retry(|| other_client(&format!("message send grown {group} --message-group g{group}")));
+    }
+    assert_eq!(
+        bodies(&other_admin("message peek grown --queue 0 --count 100").out()),
+        numbers(1..=6)
+    );
 }
 
 #[test]

@@ -53,20 +53,24 @@ pub(super) async fn create(
     let each = u32::try_from(request.number("writeQueueNums").unwrap_or(QUEUES_DEFAULT));
     let each = each.map_err(|_| malformed("the number of queues is negative"))?;
     // `raftmq migrate` and `raftmq mirror` say how many they want of all names together.
-    let of_all = request.number("queueCount").and_then(|count| u32::try_from(count).ok());
+    let count = |field| request.number(field).and_then(|count| u32::try_from(count).ok());
+    let of_all = count("queueCount");
     let queue_count = of_all.unwrap_or(each.saturating_mul(BROKER_NAMES));
+    // Message groups stay in the queues that a topic begins with, so a copy begins with as many as its original did.
+    let first_count = count("messageGroupQueueCount").unwrap_or(queue_count).min(queue_count);
     let attributes = request.text("attributes");
     let (message_types, compacted) = (message_types(attributes)?, is_compacted(attributes));
     let create = wire::CreateTopicRequest {
         name: name.clone(),
-        queue_count,
+        queue_count: first_count,
         message_types: message_types.clone(),
         compacted,
         ..Default::default()
     };
     match admin(session, caller).create_topic(Request::new(create)).await {
-        Ok(_) => Ok(String::new()),
-        Err(status) if status.code() == Code::AlreadyExists => {
+        Ok(_) if first_count == queue_count => Ok(String::new()),
+        Err(status) if status.code() != Code::AlreadyExists => Err(status.into()),
+        _ => {
             let known = session
                 .service
                 .node
@@ -81,14 +85,14 @@ pub(super) async fn create(
             {
                 return Err(malformed(format!("topic {name} exists, and its type cannot change")));
             }
-            if known.queue_count.div_ceil(BROKER_NAMES) != each {
+            let lacks_queues = first_count < queue_count && known.queue_count < queue_count;
+            if lacks_queues || known.queue_count.div_ceil(BROKER_NAMES) != each {
                 let queue_count = Some(queue_count);
                 let update = wire::UpdateTopicRequest { name, queue_count, ..Default::default() };
                 admin(session, caller).update_topic(Request::new(update)).await?;
             }
             Ok(String::new())
         }
-        Err(status) => Err(status.into()),
     }
 }
 
@@ -156,6 +160,9 @@ pub(super) fn config(session: &Session, asked: &Asked, request: &Frame) -> Resul
         && let Ok(only) = MessageType::try_from(only)
     {
         config["attributes"]["raftmq.type"] = only.as_str_name().into();
+    }
+    if let count @ 1.. = topic.record.message_group_queue_count {
+        config["attributes"]["raftmq.messageGroupQueueCount"] = count.to_string().into();
     }
     Ok(config.to_string())
 }

@@ -31,6 +31,8 @@ const OWN_TOPIC_BEGINNINGS: [&str; 3] = ["RMQ_SYS_", "rmq_sys_", names::RETRY_PR
 pub const MIRROR_PREFIX: &str = "RAFTMQ_MIRROR_";
 /// Attribute of a topic of RaftMQ whose type RocketMQ's tools do not know.
 const TYPE: &str = "raftmq.type";
+/// Attribute of a topic of RaftMQ that got more queues: how many it had before. Only those take message groups.
+const MESSAGE_GROUP_QUEUE_COUNT: &str = "raftmq.messageGroupQueueCount";
 const OWN_GROUP_BEGINNINGS: [&str; 9] = [
     MIRROR_PREFIX,
     "TOOLS_CONSUMER",
@@ -229,6 +231,8 @@ async fn create_topic(
     let each = sources.len().div_ceil(brokers.len().max(1));
     let is_fifo = kind.is_some_and(|kind| kind == "FIFO");
     let of_all_names = queues_of_broker_group(sources.len(), brokers.len(), is_fifo);
+    let first_count = settings.attributes.get(MESSAGE_GROUP_QUEUE_COUNT);
+    let first_count = first_count.and_then(|count| count.parse().ok()).unwrap_or(of_all_names);
     for broker in brokers {
         let create = Frame::request(codes::UPDATE_AND_CREATE_TOPIC)
             .with("topic", topic)
@@ -236,6 +240,7 @@ async fn create_topic(
             .with("readQueueNums", each)
             .with("writeQueueNums", each)
             .with("queueCount", of_all_names)
+            .with("messageGroupQueueCount", first_count)
             .with("perm", 6)
             .with("topicFilterType", "SINGLE_TAG")
             .with("topicSysFlag", 0)
