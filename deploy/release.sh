@@ -10,6 +10,8 @@ grep -q "^## $version (20" CHANGELOG.md || fail "CHANGELOG.md has no section \"#
 [ -f "broker/tests/released/$version.tar.gz" ] || fail "no test keeps the data of $version: make released-data"
 [ -z "$(git status --porcelain)" ] || fail "there are changes that are not committed"
 
+# sbom.py reads it, too.
+export FEATURES=object-store
 out=$PWD/target/release-$version
 rm -rf "$out"
 mkdir -p "$out"
@@ -24,7 +26,7 @@ for machine in x86_64 aarch64; do
     fi
     linker=CARGO_TARGET_$(tr a-z- A-Z_ <<< "$target")_LINKER
     env "$linker=$machine-linux-gnu-gcc" ROCKSDB_LIB_DIR="$libraries" \
-        cargo build --release --locked --package raftmq --target "$target"
+        cargo build --release --locked --package raftmq --features "$FEATURES" --target "$target"
     name=raftmq-$version-$machine
     mkdir "$out/$name"
     cp "${CARGO_TARGET_DIR:-target}/$target/release/raftmq" "$out/$name/"
@@ -32,6 +34,7 @@ for machine in x86_64 aarch64; do
     tar --create --gzip --owner=0 --group=0 --directory "$out" --file "$out/$name.tar.gz" "$name"
     rm -r "${out:?}/$name"
 done
+compgen -G "$out/*.tar.gz" > /dev/null || fail "no archive was made"
 
 deploy/sbom.py "$out/raftmq-$version.cdx.json"
 cd "$out"
