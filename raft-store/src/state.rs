@@ -408,6 +408,24 @@ mod tests {
     }
 
     #[test]
+    fn the_last_change_of_a_key_in_a_batch_counts() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = StateStore::open(directory.path()).unwrap();
+        let mut batch = store.batch(0);
+        for value in 0..100 {
+            (1..=6).rev().for_each(|key| batch.put(&[key], &[value]));
+        }
+        batch.delete(&[1]);
+        batch.delete_range(&[2], &[5]);
+        batch.delete(&[6]);
+        batch.put(&[6], &[100]);
+        batch.put(&[3], &[100]);
+        store.write(batch, LogPosition { term: 1, index: 0 }).unwrap();
+        let values = [1, 2, 3, 4, 5, 6].map(|key| store.get(&[key]).map(|value| value[0]));
+        assert_eq!(values, [None, None, Some(100), None, Some(99), Some(100)]);
+    }
+
+    #[test]
     fn tables_that_do_not_open_leave_nothing_behind() {
         let directory = tempfile::tempdir().unwrap();
         let (tables, from) = (directory.path().join("state"), directory.path().join("new"));

@@ -1,6 +1,7 @@
 //! The tables in RocksDB.
 
 use std::io;
+use std::ops::Range;
 use std::panic::panic_any;
 use std::path::Path;
 use std::path::PathBuf;
@@ -12,7 +13,7 @@ use rocksdb::IteratorMode;
 use rocksdb::LogLevel;
 use rocksdb::Options;
 use rocksdb::ReadOptions;
-pub use rocksdb::WriteBatch as Writes;
+use rocksdb::WriteBatch;
 use rocksdb::WriteOptions;
 use rocksdb::checkpoint::Checkpoint;
 use rustix::process::Resource;
@@ -40,6 +41,65 @@ const OPEN_FILES_MAX: u64 = 256;
 const NO_SPACE: &str = "No space left on device";
 /// Lies beside files that could not be read. They do not open again: what they hold is derived.
 const DAMAGED: &str = "DAMAGED";
+
+/// Changes that are made at once, each as if after those before it.
+#[derive(Default)]
+pub struct Writes {
+    bytes: Vec<u8>,
+    /// Where in `bytes` each has its key, and its value or the end of its range.
+    changes: Vec<(Change, Range<usize>, Range<usize>)>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Change {
+    Put,
+    Delete,
+    DeleteRange,
+}
+
+impl Writes {
+    /// Sets `key` to `value`.
+    pub fn put(&mut self, key: &[u8], value: &[u8]) {
+        self.add(Change::Put, key, value);
+    }
+
+    /// Removes `key`.
+    pub fn delete(&mut self, key: &[u8]) {
+        self.add(Change::Delete, key, &[]);
+    }
+
+    /// Removes every key from `from` (included) to `to` (excluded).
+    pub fn delete_range(&mut self, from: &[u8], to: &[u8]) {
+        self.add(Change::DeleteRange, from, to);
+    }
+
+    fn add(&mut self, change: Change, key: &[u8], value: &[u8]) {
+        let [key, value] = [key, value].map(|part| {
+            self.bytes.extend_from_slice(part);
+            self.bytes.len() - part.len()..self.bytes.len()
+        });
+        self.changes.push((change, key, value));
+    }
+
+    /// The changes sorted by key, since RocksDB inserts a key that follows the previous one without a search. Changes of
+    /// one key keep their order, and none passes the deletion of a range.
+    fn sorted(&self) -> WriteBatch {
+        let at = |range: &Range<usize>| &self.bytes[range.clone()];
+        let mut batch = WriteBatch::default();
+        for run in self.changes.split_inclusive(|(change, ..)| *change == Change::DeleteRange) {
+            let mut run = Vec::from_iter(run.iter().map(|it| (it.0, at(&it.1), at(&it.2))));
+            run.sort_by_key(|(change, key, _)| (*change == Change::DeleteRange, *key));
+            for (change, key, value) in run {
+                match change {
+                    Change::Put => batch.put(key, value),
+                    Change::Delete => batch.delete(key),
+                    Change::DeleteRange => batch.delete_range(key, value),
+                }
+            }
+        }
+        batch
+    }
+}
 
 /// Ordered keys and values, written without a write-ahead log.
 pub struct Tables {
@@ -164,8 +224,7 @@ impl Tables {
     /// RocksDB's, as text; so below. After a flush has failed on a full disk, RocksDB refuses every write, even an empty
     /// one. It checks every five seconds whether there is room again, and then resumes automatically.
     pub fn write(&self, writes: &Writes) -> io::Result<()> {
-        // RocksDB's interface takes the changes away, and they may have to be made again.
-        self.written(self.db.write_opt(Writes::from_data(writes.data()), &self.write_options))
+        self.written(self.db.write_opt(writes.sorted(), &self.write_options))
     }
 
     /// Puts a copy of the tables into the new directory `to`, made of links where it can be, and returns the values that
