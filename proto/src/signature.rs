@@ -27,7 +27,8 @@ use crate::remoting::Frame;
 const AUTHORIZATION: &str = "authorization";
 const DATE_TIME: &str = "x-mq-date-time";
 
-const ACCESS_KEY: &str = "AccessKey";
+/// The field of a frame that names who signed it.
+pub const ACCESS_KEY: &str = "AccessKey";
 const SIGNATURE: &str = "Signature";
 /// Of a user of Alibaba's cloud. Nothing here reads it.
 const SECURITY_TOKEN: &str = "SecurityToken";

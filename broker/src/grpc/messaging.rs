@@ -202,7 +202,7 @@ impl MessagingService {
             node.clients.publishes(&caller.client_id, [topic.clone()]);
         }
         compression::check(&messages, caller.deadline).await?;
-        let send = SendMessages { topic, messages, queue_id: None };
+        let send = SendMessages::new(topic, messages, None);
         let stored = self.service.call(caller, &send).await?;
         let entry = |(message, stored): (&Record, Stored)| v2::SendResultEntry {
             status: Some(codes::ok()),

@@ -114,7 +114,7 @@ mod tests {
                 })
             };
             let messages = ids.into_iter().enumerate().map(copy).collect();
-            let send = SendMessages { topic: "t".to_owned(), messages, queue_id: Some(queue_id) };
+            let send = SendMessages::new("t".to_owned(), messages, Some(queue_id));
             let stored = send.carry_out(&node, &Caller::for_test(&node)).await.unwrap();
             assert_eq!(Vec::from_iter(stored.iter().map(|it| it.offset)), [0, 1, 2], "{ids:?}");
         };

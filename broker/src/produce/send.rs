@@ -68,6 +68,9 @@ pub(crate) struct SendMessages {
     /// Chosen by a classic client; what the topic does not have stands for one that it has. Such clients know nothing
     /// of types of topics.
     pub(crate) queue_id: Option<u32>,
+    /// Where several requests of a classic client are merged: the `queue_id` of each message. Needs feature level 1.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) queue_ids: Vec<u32>,
 }
 
 /// Where a message was stored.
@@ -161,6 +164,11 @@ impl Call for SendMessages {
 }
 
 impl SendMessages {
+    /// The messages of one request.
+    pub(crate) fn new(topic: String, messages: Vec<Record>, queue_id: Option<u32>) -> Self {
+        Self { topic, messages, queue_id, queue_ids: Vec::new() }
+    }
+
     /// A classic client keeps the id of a message in an object that the application may fill and send again: what
     /// differs from the first message with its id is another one. Returns the new ids of such messages by their number in
     /// the request.
@@ -250,7 +258,7 @@ async fn choose_queues(
         send.messages.iter().filter_map(|it| it.lite_topic.clone()).collect();
     let lite_ids = lite_topics::queue_ids(node, topic.id, &names).await?;
     let now_ms = clock::not_before(node.state.read().time_ms);
-    let messages = send.messages.iter().map(|record| {
+    let messages = send.messages.iter().enumerate().map(|(at, record)| {
         let key = record.keys.iter().find(|key| topic.compacted && !key.is_empty());
         // The messages of a lite topic have an order, too, and those with one key of a compacted topic.
         let order = key.or(record.message_group.as_ref()).or(record.lite_topic.as_ref());
@@ -259,7 +267,7 @@ async fn choose_queues(
         // The offsets of consumer groups are copied queue by queue.
         let is_copy = !topic.compacted && copies::is_copy(record);
         NewMessage {
-            queue_id: match (lite_id, send.queue_id) {
+            queue_id: match (lite_id, send.queue_ids.get(at).copied().or(send.queue_id)) {
                 (Some(queue_id), _) => *queue_id,
                 // Where messages have an order, those of gRPC producers are in the queue of the message group.
                 (None, Some(queue_id)) if !is_ordered || message_group_hash == 0 || is_copy => {
@@ -545,7 +553,7 @@ mod tests {
             ..Default::default()
         };
         let (topic, messages) = (topic.to_owned(), vec![Record::new(message)]);
-        let send = SendMessages { topic, messages, queue_id: Some(0) };
+        let send = SendMessages::new(topic, messages, Some(0));
         send.carry_out(node, &Caller::for_test(node)).await.unwrap()[0].offset
     }
 
@@ -593,7 +601,7 @@ mod tests {
             };
             message.properties.insert(names::COPY_OF.to_owned(), "b:0:0".to_owned());
             let messages = vec![Record::new(message)];
-            let send = SendMessages { topic: "t".to_owned(), messages, queue_id: Some(queue_id) };
+            let send = SendMessages::new("t".to_owned(), messages, Some(queue_id));
             let stored = send.carry_out(&node, &Caller::for_test(&node)).await.unwrap();
             assert_eq!(stored[0].queue_id, queue_id);
         }

@@ -73,7 +73,9 @@ pub(super) fn from_client(sent: Sent<'_>) -> Record {
         Some(Due::After(after_ms)) => (Some(clock::now_ms().saturating_add(after_ms)), after_ms),
     };
     take("WAIT");
-    let born_ms = take(names::COPY_BORN_MS).and_then(|text| text.parse().ok());
+    let copy_born_ms = take(names::COPY_BORN_MS).and_then(|text| text.parse::<u64>().ok());
+    // RocketMQ accepts every number here: an invalid time is left out.
+    let is_valid = |time_ms: &u64| (1..=TIME_MS_MAX).contains(time_ms);
     let mut message = wire::Message {
         topic,
         message_id: take("UNIQ_KEY").unwrap_or_else(|| sent.id.to_string()),
@@ -88,7 +90,7 @@ pub(super) fn from_client(sent: Sent<'_>) -> Record {
         deliver_at_ms,
         deliver_after_ms,
         check_after_ms: check_after_s.map_or(0, |seconds: u64| seconds.saturating_mul(1000)),
-        born_ms: born_ms.filter(|it| (1..=TIME_MS_MAX).contains(it)).or(sent.born_ms),
+        born_ms: copy_born_ms.into_iter().chain(sent.born_ms).find(is_valid),
         born_host: sent.client.to_owned(),
         store_host: sent.node.to_owned(),
         trace_context: None,

@@ -8,7 +8,6 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE;
 use raftmq_proto::limits::KEYS_MAX;
 use raftmq_proto::limits::MESSAGES_MAX;
-use raftmq_proto::limits::TIME_MS_MAX;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::MessageType;
 use raftmq_proto::remoting::Frame;
@@ -16,6 +15,7 @@ use raftmq_proto::remoting::record;
 use raftmq_proto::remoting::record::Batched;
 use raftmq_proto::remoting::route::broker_name;
 use raftmq_proto::route::ClientQueue;
+use raftmq_proto::signature::ACCESS_KEY;
 
 use super::codes;
 use super::codes::Refused;
@@ -87,6 +87,15 @@ impl<'a> Header<'a> {
     fn is_batch(&self) -> bool {
         self.request.code == codes::SEND_BATCH_MESSAGE || self.text("batch", "m") == "true"
     }
+
+    /// The message of a send that is no batch.
+    fn message(&self) -> Batched {
+        Batched {
+            flag: self.number("flag", "h") as i32,
+            body: self.request.body.clone(),
+            properties: self.text("properties", "i").to_owned(),
+        }
+    }
 }
 
 /// Memory that the messages of a send take beside their bytes.
@@ -108,11 +117,7 @@ pub(super) async fn send(
     let header = Header::of(request);
     let sent = match header.is_batch() {
         true => batch(request)?,
-        false => vec![Batched {
-            flag: header.number("flag", "h") as i32,
-            body: request.body.clone(),
-            properties: header.text("properties", "i").to_owned(),
-        }],
+        false => vec![header.message()],
     };
     // The answer holds an id for each message.
     if sent.len() > SMALL_BATCH_MAX && !caller.answer.has_room() {
@@ -132,7 +137,7 @@ pub(super) async fn send(
     let queue_id = Some(queue.number());
     let mut sends = iter::from_fn(|| {
         let messages = part(&mut messages);
-        (!messages.is_empty()).then(|| SendMessages { topic: topic.clone(), messages, queue_id })
+        (!messages.is_empty()).then(|| SendMessages::new(topic.clone(), messages, queue_id))
     });
     let first = sends.next().ok_or(Refusal::from(Fault::NoMessage))?;
     check(session, caller, &first).await?;
@@ -141,7 +146,66 @@ pub(super) async fn send(
         check(session, caller, &send).await?;
         stored.extend(session.service.call(caller, &send).await?);
     }
-    Ok(answer(session, request, &first, queue, &stored))
+    Ok(answer(session, request, first.messages.first(), queue, &stored))
+}
+
+/// Whether a request sends one message.
+pub(super) fn is_single(request: &Frame) -> bool {
+    matches!(request.code, codes::SEND_MESSAGE | codes::SEND_MESSAGE_V2)
+        && !Header::of(request).is_batch()
+}
+
+/// Whether two such requests need the same permission of the same user.
+pub(super) fn are_alike(one: &Frame, other: &Frame) -> bool {
+    one.code == other.code
+        && one.text(ACCESS_KEY) == other.text(ACCESS_KEY)
+        && Header::of(one).text("topic", "b") == Header::of(other).text("topic", "b")
+}
+
+/// Whether this request can share a call with those that are alike. Retries may become dead letters, a rate limit lets a
+/// whole call pass or none of it, and an older leader would put all messages into one queue.
+pub(super) fn can_merge(session: &Session, request: &Frame) -> bool {
+    let (node, name) = (&session.service.node, Header::of(request).text("topic", "b"));
+    !name.starts_with('%')
+        && node.raft.feature_level() >= 1
+        && node.state.read().topic(name).is_some_and(|topic| topic.record.send_rate_max == 0)
+}
+
+/// Stores the messages of such requests with one call, and returns an answer for each. `None`: each request needs a call
+/// of its own, for example because one of them is refused.
+pub(super) async fn send_merged(
+    session: &Session,
+    caller: &Caller,
+    requests: &[Frame],
+) -> Option<Vec<Result<Frame, Refused>>> {
+    let (mut messages, mut queues) = (Vec::<Record>::new(), Vec::new());
+    for header in requests.iter().map(Header::of) {
+        let message = from_client(session, &header, header.message(), 0, false);
+        // Metrics count a call by the type of its first message.
+        let is_other_type =
+            messages.first().is_some_and(|it| it.message_type != message.message_type);
+        if is_other_type || message.properties.contains_key(REPLY_TO_CLIENT) {
+            return None;
+        }
+        messages.push(message);
+        queues.push(queue(session, &header).ok()?);
+    }
+    let topic = Header::of(requests.first()?).text("topic", "b").to_owned();
+    let queue_ids = Vec::from_iter(queues.iter().map(|queue| queue.number()));
+    let send = SendMessages { topic, messages, queue_id: queue_ids.first().copied(), queue_ids };
+    check(session, caller, &send).await.ok()?;
+    match session.service.call(caller, &send).await {
+        Ok(stored) => {
+            let each = requests.iter().zip(&send.messages).zip(queues).zip(stored.chunks(1));
+            let answers = each.map(|(((request, message), queue), stored)| {
+                Ok(answer(session, request, Some(message), queue, stored))
+            });
+            Some(answers.collect())
+        }
+        // No time is left for another attempt.
+        Err(refusal @ Refusal::Unavailable(_)) => Some(vec![Err(refusal.into()); requests.len()]),
+        Err(_) => None,
+    }
 }
 
 fn batch(request: &Frame) -> Result<Vec<Batched>, Refused> {
@@ -195,8 +259,7 @@ fn from_client(
         properties: &sent.properties,
         flag: sent.flag,
         system_flag: header.number("sysFlag", "f") as i32,
-        // RocketMQ accepts every number here: an invalid time is left out.
-        born_ms: u64::try_from(born_ms).ok().filter(|it| (1..=TIME_MS_MAX).contains(it)),
+        born_ms: u64::try_from(born_ms).ok(),
         retries: u32::try_from(header.number("reconsumeTimes", "j")).unwrap_or(0),
         is_dead_letter,
         client,
@@ -242,10 +305,11 @@ fn has_locks(session: &Session, group: &str) -> bool {
     !locks.is_empty()
 }
 
+/// `message` is the first one of the request.
 fn answer(
     session: &Session,
     request: &Frame,
-    send: &SendMessages,
+    message: Option<&Record>,
     queue: ClientQueue,
     stored: &[Stored],
 ) -> Frame {
@@ -268,7 +332,6 @@ fn answer(
         .with("queueOffset", offset)
         // Without it, Go producers write no message traces.
         .with("TRACE_ON", true);
-    let message = send.messages.first();
     if let Some(half) = message.filter(|it| it.message_type() == MessageType::Transaction) {
         let new_id = first.map(|first| &first.new_id).filter(|id| !id.is_empty());
         frame = frame.with("transactionId", new_id.unwrap_or(&half.message_id));

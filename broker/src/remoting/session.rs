@@ -7,8 +7,10 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering;
+use std::task::Poll;
 use std::time::Duration;
 
+use futures::future::join_all;
 use raftmq_env::sync::Mutex;
 use raftmq_listener::ARRIVAL_MAX;
 use raftmq_listener::Connection;
@@ -23,6 +25,7 @@ use tokio::io::BufReader;
 use tokio::io::BufWriter;
 use tokio::io::ReadHalf;
 use tokio::io::WriteHalf;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -45,8 +48,10 @@ use crate::call::Caller;
 use crate::call::Refusal;
 use crate::call::Subject;
 use crate::config::Config;
+use crate::node::call_stream::STREAMED_BYTES_MAX;
 use crate::node::clients::Waiting;
 use crate::node::memory::HeldAnswer;
+use crate::node::memory::HeldRequest;
 use crate::node::memory::too_many_answers;
 use crate::node::notices::ClientAnswer;
 use crate::service::Service;
@@ -55,6 +60,8 @@ use crate::service::Service;
 const REQUESTS_MAX: usize = 4096;
 /// The same of sends. Those of one client are not to fill the log's queue before everybody else.
 const SENDS_MAX: usize = 512;
+/// Bytes that a message has in a call beside those of its request, at most: addresses, an id, lengths.
+const MESSAGE_OVERHEAD_BYTES: usize = 192;
 /// Answers that wait to be sent.
 const ANSWERS_MAX: usize = 1024;
 /// Notices that wait. More are not sent: clients also poll periodically.
@@ -136,6 +143,56 @@ struct Known {
 struct Answer {
     frame: Frame,
     held: Arc<HeldAnswer>,
+}
+
+/// Single sends that have arrived together, and can share one call to the leader: a call costs more than a small message.
+/// They start as soon as no further request can be read without waiting, or when this is dropped.
+struct ReadySends<'a> {
+    session: &'a Arc<Session>,
+    answers: &'a mpsc::Sender<Answer>,
+    requests: Vec<Frame>,
+    held: Vec<(OwnedSemaphorePermit, HeldRequest)>,
+    bytes: usize,
+}
+
+impl<'a> ReadySends<'a> {
+    fn new(session: &'a Arc<Session>, answers: &'a mpsc::Sender<Answer>) -> Self {
+        Self { session, answers, requests: Vec::new(), held: Vec::new(), bytes: 0 }
+    }
+
+    fn add(&mut self, request: Frame, held: (OwnedSemaphorePermit, HeldRequest)) {
+        let bytes = request.body.len() + request.fields.bytes() + MESSAGE_OVERHEAD_BYTES;
+        // The call stays a small one, which waits behind no large one.
+        let fits = self.bytes + bytes <= STREAMED_BYTES_MAX;
+        if !fits || self.requests.first().is_some_and(|it| !produce::are_alike(it, &request)) {
+            self.start();
+        }
+        self.requests.push(request);
+        self.held.push(held);
+        self.bytes += bytes;
+    }
+
+    fn start(&mut self) {
+        if self.requests.is_empty() {
+            return;
+        }
+        let (session, answers) = (self.session.clone(), self.answers.clone());
+        let (requests, held) = (std::mem::take(&mut self.requests), std::mem::take(&mut self.held));
+        self.bytes = 0;
+        tokio::spawn(async move {
+            for answer in session.answer_sends(requests).await.into_iter().flatten() {
+                // An error means that the client has gone.
+                let _ = answers.send(answer).await;
+            }
+            drop(held);
+        });
+    }
+}
+
+impl Drop for ReadySends<'_> {
+    fn drop(&mut self) {
+        self.start();
+    }
 }
 
 /// Serves the client until it closes the connection, or `stop`; what is under way then is answered.
@@ -247,14 +304,24 @@ impl Session {
         let ends_waits = self.gone.clone().drop_guard();
         let mut stopped = pin!(until_drained(stop, &requests, &sends));
         let mut closed = pin!(answers.closed());
+        let mut ready = ReadySends::new(&self, &answers);
         loop {
             let held = self.service.node.memory.request(Some(self.address));
             let next = async {
-                if reader.buffer().is_empty() {
-                    tokio::time::timeout(begins_within, reader.fill_buf()).await??;
+                let mut reading = pin!(async {
+                    if reader.buffer().is_empty() {
+                        tokio::time::timeout(begins_within, reader.fill_buf()).await??;
+                    }
+                    let frame = read_frame(&mut reader, |bytes| held.add(bytes));
+                    tokio::time::timeout(ARRIVAL_MAX, frame).await?
+                });
+                if !ready.requests.is_empty() {
+                    match futures::poll!(&mut reading) {
+                        Poll::Ready(frame) => return frame,
+                        Poll::Pending => ready.start(),
+                    }
                 }
-                let frame = read_frame(&mut reader, |bytes| held.add(bytes));
-                tokio::time::timeout(ARRIVAL_MAX, frame).await?
+                reading.await
             };
             let frame = tokio::select! {
                 frame = next => frame?,
@@ -285,9 +352,17 @@ impl Session {
                 // The client asks again when the connection is reset.
                 continue;
             }
+            let is_single_send = produce::is_single(&frame);
+            if !is_single_send || sends.available_permits() == 0 {
+                ready.start();
+            }
             let places = if is_send(frame.code) { &sends } else { &requests };
             // An error means that the semaphore was closed, which nobody does.
             let Ok(place) = places.clone().acquire_owned().await else { return Ok(()) };
+            if is_single_send {
+                ready.add(frame, (place, held));
+                continue;
+            }
             let (session, answers) = (self.clone(), answers.clone());
             let turn = turns.next(&frame);
             tokio::spawn(async move {
@@ -360,6 +435,40 @@ impl Session {
             answered = Err(too_many_answers().into());
         }
         turn.end();
+        Self::respond(&request, answered, caller.answer, started)
+    }
+
+    /// Answers single sends that are alike: with one call if that succeeds, else with one for each.
+    async fn answer_sends(&self, requests: Vec<Frame>) -> Vec<Option<Answer>> {
+        if requests.len() > 1
+            && produce::can_merge(self, &requests[0])
+            && let Some(answers) = self.answer_merged(&requests).await
+        {
+            return answers;
+        }
+        join_all(requests.into_iter().map(|request| self.answer(request, Turn::default()))).await
+    }
+
+    async fn answer_merged(&self, requests: &[Frame]) -> Option<Vec<Option<Answer>>> {
+        let started = std::time::Instant::now();
+        let mut caller = self.caller(ANSWER_WITHIN);
+        for request in requests {
+            self.prepare(&mut caller, request).await.ok()?;
+        }
+        let answered = produce::send_merged(self, &caller, requests).await?;
+        let answers = requests.iter().zip(answered).map(|(request, answered)| {
+            Self::respond(request, answered, caller.answer.clone(), started)
+        });
+        Some(answers.collect())
+    }
+
+    /// Counts the outcome of a request, and makes its answer, unless the client gets none.
+    fn respond(
+        request: &Frame,
+        answered: Result<Frame, Refused>,
+        held: Arc<HeldAnswer>,
+        started: std::time::Instant,
+    ) -> Option<Answer> {
         let (outcome, frame) = match answered {
             Ok(response) => (codes::outcome(response.code), response),
             Err(refused) => (refused.outcome, request.refusal(refused.code, refused.text)),
@@ -379,12 +488,12 @@ impl Session {
                 "refused"
             );
         }
-        caller.answer.hold_unless_small(frame.body.len() + frame.fields.bytes());
+        held.hold_unless_small(frame.body.len() + frame.fields.bytes());
         // Go 2.1.2 takes every answer to this request for a success, and would drop the message. Without one it keeps it.
         let would_lose = request.code == codes::CONSUMER_SEND_MSG_BACK
             && request.language == "GO"
             && frame.code != codes::SUCCESS;
-        (!request.is_one_way() && !would_lose).then_some(Answer { frame, held: caller.answer })
+        (!request.is_one_way() && !would_lose).then_some(Answer { frame, held })
     }
 
     /// Checks a request and who signed it, and waits until there is memory for the answer.
@@ -760,6 +869,32 @@ mod tests {
             members::notice(&session(&node), Notice::CheckTransaction { transaction_id, message });
         let half = Record::decode_all(check.unwrap().body).unwrap();
         assert_eq!(properties::parse(&half[0].properties)["__transactionId__"], "one-2");
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn sends_share_a_call_unless_one_is_refused_or_the_topic_has_a_rate_limit() {
+        let (node, raft, _directory) = assemble_alone().await;
+        node.until_leading().await;
+        for (name, send_rate_max) in [("limited", 1), ("t", 0)] {
+            let (name, queue_count) = (name.to_owned(), 1);
+            let topic =
+                wire::CreateTopic { name, queue_count, send_rate_max, ..Default::default() };
+            let create = crate::state::command::Command::CreateTopic(topic);
+            node.proposer.propose(&create).await.unwrap();
+        }
+        let session = session(&node);
+        let send = |topic: &str, body: &'static str| {
+            Frame::request(codes::SEND_MESSAGE_V2).with("b", topic).with_body(body)
+        };
+        assert!(produce::can_merge(&session, &send("t", "a")));
+        assert!(!produce::can_merge(&session, &send("limited", "a")));
+        assert!(session.answer_merged(&[send("t", "a"), send("t", "b")]).await.is_some());
+        assert!(session.answer_merged(&[send("t", "c"), send("t", "")]).await.is_none());
+        let signed = send("t", "a").with("AccessKey", "other");
+        for other in [signed, send("limited", "a")] {
+            assert!(!produce::are_alike(&send("t", "a"), &other));
+        }
         raft.shutdown().await;
     }
 

@@ -593,7 +593,7 @@ mod tests {
         let message =
             Message { topic: "t".into(), body: vec![7; 100].into(), ..Default::default() };
         let messages = vec![Record::new(message)];
-        let send = SendMessages { topic: "t".into(), messages, queue_id: Some(1) };
+        let send = SendMessages::new("t".into(), messages, Some(1));
         assert_eq!(sent(&send).messages, send.messages);
         let filter = Filter::parse(wire::FilterType::Sql, "a > 1").unwrap();
         assert_eq!(sent(&filter), filter);

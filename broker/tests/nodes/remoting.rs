@@ -273,6 +273,49 @@ async fn a_batch_that_is_sent_again_is_stored_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn sends_that_arrive_together_keep_their_own_queues_and_answers() {
+    const EMPTY: i32 = 7;
+    let cluster = Cluster::start(3).await;
+    cluster.create("t", "g").await;
+    let follower = (cluster.leader().await + 1) % 3;
+    let mut client = Client(TcpStream::connect(cluster.address(follower)).await.unwrap());
+    client.until_routed(&cluster, "t", None).await;
+    let sends = |numbers: std::ops::Range<i32>| -> Vec<u8> {
+        let send = |number: i32| {
+            let body = if number == EMPTY { String::new() } else { format!("{number:01000}") };
+            let request = Frame::request(codes::SEND_MESSAGE).with("bname", "broker-a.0");
+            let mut request =
+                request.with("topic", "t").with("queueId", number % 2).with_body(body);
+            request.opaque = number;
+            request.encode()
+        };
+        numbers.flat_map(send).collect()
+    };
+    client.0.write_all(&sends(0..40)).await.unwrap();
+    let mut first_queue = vec![-1; 20];
+    for _ in 0..40 {
+        let answer = read_frame(&mut client.0, |_| true).await.unwrap().unwrap();
+        if answer.opaque == EMPTY {
+            assert_eq!(answer.code, codes::MESSAGE_ILLEGAL);
+            continue;
+        }
+        assert_eq!(answer.number("queueId"), Some((answer.opaque % 2).into()), "{answer:?}");
+        if answer.opaque % 2 == 0 {
+            first_queue[answer.number("queueOffset").unwrap() as usize] = answer.opaque;
+        }
+    }
+    let mut reader =
+        Client(TcpStream::connect(cluster.address(cluster.leader().await)).await.unwrap());
+    let bodies = reader.bodies("t").await;
+    assert_eq!(Vec::from_iter(bodies.iter().map(|it| it.parse::<i32>().unwrap())), first_queue);
+
+    // A client that needs no answers closes its connection at once.
+    client.0.write_all(&sends(40..41)).await.unwrap();
+    drop(client);
+    assert_eq!(reader.pull("t", 20, HAS_FILTER | WAITS).await.1.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn traces_have_a_topic_that_nobody_made() {
     let (_cluster, mut client) = start().await;
     let sent = client.send("RMQ_SYS_TRACE_TOPIC", &[], "trace").await;
