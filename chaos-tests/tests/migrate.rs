@@ -2,12 +2,14 @@
 //! reads from each.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use raftmq_chaos_tests::cluster::{Cluster, Size};
 use raftmq_chaos_tests::driver::{Client, Driver, bodies};
+use raftmq_chaos_tests::process::Process;
 use raftmq_chaos_tests::rocketmq::single::RocketMq;
 use raftmq_chaos_tests::{judged, paths, until};
 use raftmq_proto::names;
@@ -46,13 +48,14 @@ async fn send(driver: &Driver, topic: &str, numbers: std::ops::Range<usize>) -> 
 
 fn migrate(from: &str, to: &str, topic: &str) -> anyhow::Result<Command> {
     let mut command = Command::new(paths::binary()?);
-    command.args(["migrate", "--once", "--from", from, "--to", to, topic]).stdout(Stdio::piped());
+    command.args(["migrate", "--from", from, "--to", to, topic]).stdout(Stdio::piped());
     Ok(command)
 }
 
 /// Returns what it reports once everything is copied.
 async fn migrated(from: &str, to: &str, topic: &str) -> anyhow::Result<String> {
     let mut command = migrate(from, to, topic)?;
+    command.arg("--once");
     let ended = tokio::task::spawn_blocking(move || command.output());
     let output = tokio::time::timeout(COPY_LIMIT, ended).await.context("it does not end")???;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -104,6 +107,52 @@ async fn failed_messages_move(
     Ok(())
 }
 
+/// Waits until a copy has reported `count` times that it has copied so many messages, and that none is left.
+async fn until_reported(copy: &Process, copied: usize, count: usize) -> anyhow::Result<()> {
+    let report = format!(": {copied} copied, 0 left");
+    until("a report", COPY_LIMIT, async || {
+        let printed = copy.stdout()?;
+        ensure!(printed.matches(&report).count() >= count, "{printed}{}", copy.log_tail());
+        Ok(())
+    })
+    .await
+}
+
+/// The steps of `docs/migrate-from-rocketmq.md`, while one copy runs. The group has the name of the topic.
+async fn cut_over(
+    directory: &Path,
+    topic: &str,
+    (from, before): (&str, &Driver),
+    (to, after): (&str, &Driver),
+) -> anyhow::Result<()> {
+    send(before, topic, 0..20).await?;
+    before.consumer(topic, topic, topic, json!({})).await?;
+    let mut copy = Process::start(topic, directory, migrate(from, to, topic)?)?;
+    until_reported(&copy, 20, 1).await?;
+    send(before, topic, 20..40).await?;
+    before.until_events(topic, 40).await?;
+
+    // The group moves. The second report began after it had stopped.
+    before.ask("stop", topic, json!({})).await?;
+    send(before, topic, 40..60).await?;
+    until_reported(&copy, 60, 2).await?;
+    after.consumer(topic, topic, topic, json!({})).await?;
+
+    // One producer has moved, another has not yet.
+    send(after, topic, 60..80).await?;
+    send(before, topic, 80..100).await?;
+    until_reported(&copy, 80, 1).await?;
+    copy.terminate()?;
+    ensure!(copy.ended(COPY_LIMIT).await?.success(), "{}", copy.log_tail());
+
+    let events = after.until_events(topic, 60).await?;
+    let first = bodies(&events).into_iter().filter_map(|body| body.split(' ').next()?.parse().ok());
+    let mut numbers: Vec<usize> = first.collect();
+    numbers.sort_unstable();
+    ensure!(numbers == Vec::from_iter(40..100), "{topic}: {numbers:?} came");
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_topic_moves_with_its_groups_and_back() -> anyhow::Result<()> {
     let directory = paths::scratch("migrate")?;
@@ -135,7 +184,7 @@ async fn a_topic_moves_with_its_groups_and_back() -> anyhow::Result<()> {
     send(&before, "orders", CONSUMED..SENT).await?;
 
     // It dies, and begins again: nothing is missing, and nothing there twice.
-    let mut killed = migrate(&old.name_server, &new.endpoint(), "orders")?.spawn()?;
+    let mut killed = migrate(&old.name_server, &new.endpoint(), "orders")?.arg("--once").spawn()?;
     until("some copies", COPY_LIMIT, async || {
         ensure!(!new.stored("orders").await?.is_empty(), "there are none");
         Ok(())
@@ -205,6 +254,16 @@ async fn a_topic_moves_with_its_groups_and_back() -> anyhow::Result<()> {
         first.collect::<BTreeSet<usize>>() == (CONSUMED..2 * CONSUMED).collect(),
         "others came"
     );
+
+    // Continuously, a topic in each direction.
+    create_topic(&before, "coming").await?;
+    let (going, endpoint) = (["going".to_owned()], new.endpoint());
+    new.create(&going, &going).await?;
+    let (rocketmq, raftmq) = ((old.name_server.as_str(), &before), (endpoint.as_str(), &after));
+    tokio::try_join!(
+        cut_over(&directory, "coming", rocketmq, raftmq),
+        cut_over(&directory, "going", raftmq, rocketmq),
+    )?;
     Ok(())
 }
 

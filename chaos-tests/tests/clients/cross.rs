@@ -4,7 +4,7 @@ use std::process::Command;
 
 use anyhow::{Context, ensure};
 use raftmq_chaos_tests::cluster::now_ms;
-use raftmq_chaos_tests::driver::{EVENT_LIMIT, bodies};
+use raftmq_chaos_tests::driver::{Client, EVENT_LIMIT, bodies};
 use raftmq_chaos_tests::{paths, until};
 use serde_json::{Value, json};
 
@@ -54,7 +54,7 @@ pub async fn messages_cross_protocols(stage: &Stage<'_>) -> anyhow::Result<()> {
     let begin_ms = now_ms();
     let sent = message(stage, "send", &send).await?;
     let sending_ms = begin_ms..=now_ms();
-    let tags = json!({ "tags": "green" });
+    let tags = json!({ "tags": "green || LZ4 || ZSTD" });
     driver.consumer(&consumer, &stage.name("others"), &topic, tags).await?;
     let events = driver.until_events(&consumer, 1).await?;
     ensure!(bodies(&events) == ["back"], "{events:?}");
@@ -63,6 +63,22 @@ pub async fn messages_cross_protocols(stage: &Stage<'_>) -> anyhow::Result<()> {
     ensure!((&got["keys"], &got["properties"]["size"]) == (&json!("k3"), &json!("8")), "{got}");
     let is_born = got["born_ms"].as_u64().is_some_and(|it| sending_ms.contains(&it));
     ensure!(is_born && got["attempt"] == 1, "{got} was sent in {sending_ms:?}");
+
+    // The big one was compressed with zlib. Go has nothing else.
+    if stage.client == Client::ClassicGo {
+        return Ok(());
+    }
+    for (place, method) in [(1, "LZ4"), (2, "ZSTD")] {
+        let name = stage.name(method);
+        driver.producer(&name, &topic, json!({ "compression": method })).await?;
+        driver.send(&name, &topic, &[&big], json!({ "tag": method })).await?;
+        let got = driver.until_events(&consumer, place + 1).await?.swap_remove(place);
+        ensure!(got["compression"] == method, "{} in place of {method}", got["compression"]);
+        ensure!(got["body"] == big.as_str(), "{method}: another body at the classic consumer");
+        let receive = [topic.as_str(), "--group", &name, "--filter", method];
+        let got = message(stage, "receive", &receive).await?;
+        ensure!(got["body"] == big.as_str(), "{method}: another body at the gRPC consumer");
+    }
     Ok(())
 }
 

@@ -54,7 +54,7 @@ const MEASURED: [&str; 4] = [
 ];
 
 /// What clients do not have, or are not tested for.
-const LACKING: [(Client, &str, &[&str]); 14] = [
+const LACKING: [(Client, &str, &[&str]); 15] = [
     (Client::Rust, "no push consumer", &["failed_messages_come_again_and_end_as_dead_letters"]),
     (Client::Rust, "no push consumer", &["the_last_attempt_lets_a_message_group_go_on"]),
     (Client::Rust, "cannot change it", &["the_invisible_time_can_be_changed"]),
@@ -80,6 +80,7 @@ const LACKING: [(Client, &str, &[&str]); 14] = [
             "delayed_messages_can_be_recalled",
         ],
     ),
+    (Client::ClassicGo, "no TLS", &["messages_go_through_tls"]),
     (Client::ClassicGo, "not tested", &["consumers_read_the_queues_that_they_choose"]),
 ];
 
@@ -177,6 +178,7 @@ fn main() -> anyhow::Result<()> {
     let of_classic = scenarios![classic =>
         produce::a_request_is_answered,
         produce::a_send_leaves_a_trace,
+        produce::messages_go_through_tls,
         order::ordered_messages_stay_in_order,
         order::ordered_messages_that_always_fail_end_as_dead_letters,
         queues::broadcasting_reaches_every_member,

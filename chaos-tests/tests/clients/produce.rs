@@ -224,3 +224,18 @@ pub async fn a_send_leaves_a_trace(stage: &Stage<'_>) -> anyhow::Result<()> {
     })
     .await
 }
+
+pub async fn messages_go_through_tls(stage: &Stage<'_>) -> anyhow::Result<()> {
+    let (driver, topic) = (stage.driver, stage.topic(3).await?);
+    let (producer, consumer) = (stage.name("producer"), stage.name("consumer"));
+    // The first handshake loads many classes, within the time-out of a request.
+    let tls = json!({ "tls": true, "timeout_ms": 30_000 });
+    driver.producer(&producer, &topic, tls.clone()).await?;
+    // More than a record of TLS holds, also when it is compressed.
+    let body: String = (0..20_000).map(|number| format!("{number} ")).collect();
+    driver.send(&producer, &topic, &[&body], json!({})).await?;
+    driver.consumer(&consumer, &stage.name("group"), &topic, tls).await?;
+    let events = driver.until_events(&consumer, 1).await?;
+    ensure!(bodies(&events) == [body.as_str()], "another body came");
+    Ok(())
+}

@@ -23,6 +23,7 @@ import org.apache.rocketmq.common.UtilAll;
 import org.apache.rocketmq.common.consumer.ConsumeFromWhere;
 import org.apache.rocketmq.common.message.MessageExt;
 import org.apache.rocketmq.common.message.MessageQueue;
+import org.apache.rocketmq.common.sysflag.MessageSysFlag;
 
 /** Consumers that say which messages they get. */
 final class Consumers {
@@ -51,6 +52,7 @@ final class Consumers {
         event.addProperty("offset", message.getQueueOffset());
         event.addProperty("born_ms", message.getBornTimestamp());
         event.addProperty("born_host", message.getBornHostString());
+        event.addProperty("compression", MessageSysFlag.getCompressionType(message.getSysFlag()).name());
         JsonObject properties = new JsonObject();
         message.getProperties().forEach(properties::addProperty);
         event.add("properties", properties);
@@ -69,6 +71,7 @@ final class Consumers {
                     new AllocateMessageQueueAveragely());
             consumer.setNamesrvAddr(command.get("name_server").getAsString());
             consumer.setInstanceName(id);
+            consumer.setUseTLS(Main.is(command, "tls"));
             consumer.setConsumeFromWhere(ConsumeFromWhere.valueOf(
                     "CONSUME_FROM_" + Main.text(command, "from", "FIRST") + "_OFFSET"));
             if (command.has("from_ms")) {

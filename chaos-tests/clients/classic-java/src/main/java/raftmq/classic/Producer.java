@@ -30,15 +30,20 @@ final class Producer implements Client {
     Producer(String id, JsonObject command) throws Exception {
         String group = command.get("group").getAsString();
         RPCHook signing = Main.signing(command);
-        if (Main.is(command, "transactions")) {
-            producer = transactions(id, group, signing);
-        } else if (Main.is(command, "trace")) {
-            producer = new DefaultMQProducer(group, signing, true, (String) null);
-        } else {
-            producer = new DefaultMQProducer(group, signing);
+        synchronized (Producer.class) {
+            // A producer reads it when it is created. In 4.9.8 setCompressType changes only the mark on a message.
+            System.setProperty("rocketmq.message.compressType", Main.text(command, "compression", "ZLIB"));
+            if (Main.is(command, "transactions")) {
+                producer = transactions(id, group, signing);
+            } else if (Main.is(command, "trace")) {
+                producer = new DefaultMQProducer(group, signing, true, (String) null);
+            } else {
+                producer = new DefaultMQProducer(group, signing);
+            }
         }
         producer.setNamesrvAddr(command.get("name_server").getAsString());
         producer.setInstanceName(id);
+        producer.setUseTLS(Main.is(command, "tls"));
         producer.setVipChannelEnabled(Main.is(command, "vip"));
         producer.setSendMsgTimeout((int) Main.number(command, "timeout_ms", 3_000));
         producer.start();
