@@ -236,8 +236,10 @@ fn next_cut(node: &Node, before: u64) -> u64 {
 fn has_expired_queues(node: &Node, time_ms: u64) -> bool {
     let store = node.raft.store();
     let expired = Vec::from_iter(node.state.read().expired(time_ms));
-    let expired =
-        expired.into_iter().filter(|ids| state::is_expired(&node.state, store, *ids, time_ms));
+    let mut holder = state::LastHolder::default();
+    let is_expired =
+        |ids: &(u32, u32)| state::is_expired(&node.state, store, *ids, time_ms, &mut holder);
+    let expired = expired.into_iter().filter(is_expired);
     let mut work = TrimWork::default();
     expired.take_while(|(topic_id, _)| work.add(&node.state.read(), *topic_id)).count() > 0
 }

@@ -40,6 +40,7 @@ pub use self::apply::Check;
 pub use self::apply::CommandReply;
 pub use self::apply::Fired;
 pub use self::apply::Granted;
+pub(crate) use self::apply::LastHolder;
 pub(crate) use self::apply::Look;
 pub use self::apply::NO_OFFSET;
 pub(crate) use self::apply::RELEASED_MAX;

@@ -44,6 +44,7 @@ pub use self::reply::Granted;
 pub use self::reply::NO_OFFSET;
 pub use self::reply::Rejection;
 pub use self::reply::Sent;
+pub(crate) use self::retention::LastHolder;
 pub(crate) use self::retention::Look;
 pub(crate) use self::retention::TrimWork;
 pub(crate) use self::retention::is_expired;

@@ -340,18 +340,44 @@ pub(crate) fn looks_by_index(state: &State, before: u64) -> Vec<Look> {
 
 /// The same for topics with a retention of their own. Queues without a message that is too old cost nothing.
 fn looks_by_age(state: &State, time_ms: u64) -> impl Iterator<Item = Look> + '_ {
-    state.expired(time_ms).filter_map(move |ids| Look::by_age(state, ids, time_ms))
+    let mut holder = LastHolder::default();
+    state.expired(time_ms).filter_map(move |ids| Look::by_age(state, ids, time_ms, &mut holder))
+}
+
+/// Id of the consumer group that was last found to hold the first message of a queue. A slow group holds those of many
+/// queues, so it is asked first, and the other groups of the topic cost nothing. No result depends on it.
+#[derive(Default)]
+pub(crate) struct LastHolder(u32);
+
+impl LastHolder {
+    /// Whether any group holds the first message of the queue, or held it since `stored_before_ms`.
+    fn find(&mut self, state: &State, look: &Look) -> bool {
+        let Look { topic_id, queue_id, queue, stored_before_ms } = *look;
+        let last = state.consumptions.get(&(self.0, topic_id)).map(|it| ((self.0, topic_id), it));
+        let all = std::iter::once_with(|| state.consumptions.of_topic(topic_id)).flatten();
+        let found = last.into_iter().chain(all).find(|(_, consumption)| {
+            let progress = consumption.progress(queue_id);
+            progress.is_some_and(|it| it.first_held(queue.min + 1, stored_before_ms).is_some())
+        });
+        found.inspect(|((group_id, _), _)| self.0 = *group_id).is_some()
+    }
 }
 
 impl Look {
     /// `None`: the queue has no message that is too old, or a group holds the first one. Then it need not be read.
-    fn by_age(state: &State, (topic_id, queue_id): (u32, u32), time_ms: u64) -> Option<Self> {
+    fn by_age(
+        state: &State,
+        (topic_id, queue_id): (u32, u32),
+        time_ms: u64,
+        holder: &mut LastHolder,
+    ) -> Option<Self> {
         let topic = state.topics.get(&topic_id)?;
         let queue = *topic.queue(queue_id)?;
         let stored_before_ms = time_ms.saturating_sub(topic.record.retention_ms);
         let look = Self { topic_id, queue_id, queue, stored_before_ms };
         let is_old = queue.min < queue.max && queue.first.stored_ms < stored_before_ms;
-        (is_old && look.cut(state, queue.min + 1).is_some()).then_some(look)
+        (is_old && !holder.find(state, &look) && look.cut(state, queue.min + 1).is_some())
+            .then_some(look)
     }
 
     /// The next first offset of the queue when its messages before `old` are too old. What a group holds, or held
@@ -373,8 +399,9 @@ pub(crate) fn is_expired(
     store: &StateStore,
     ids: (u32, u32),
     time_ms: u64,
+    holder: &mut LastHolder,
 ) -> bool {
-    let look = Look::by_age(&state.read(), ids, time_ms);
+    let look = Look::by_age(&state.read(), ids, time_ms, holder);
     look.is_some_and(|look| {
         let Look { topic_id, queue_id, queue, stored_before_ms } = look;
         let old = state::offset_at(store, topic_id, queue_id, queue, stored_before_ms);
@@ -470,6 +497,10 @@ mod tests {
         state.put_delivery((1, id), 0, 0, held.into());
         let looks = looks_by_age(&state, 100);
         assert_eq!(Vec::from_iter(looks.map(|look| look.queue_id)), [1]);
+        let mut holder = LastHolder::default();
+        assert!(Look::by_age(&state, (id, 0), 100, &mut holder).is_none());
+        assert_eq!(holder.0, 1, "its group is asked first for the next queue");
+        assert!(Look::by_age(&state, (id, 1), 100, &mut holder).is_some());
     }
 
     #[test]
