@@ -30,6 +30,7 @@ use crate::admin::reading;
 use crate::call::Caller;
 use crate::call::Refusal;
 use crate::log::clock;
+use crate::node::Node;
 use crate::node::clients::ClientKind;
 use crate::node::clients::Member;
 use crate::node::clients::Profile;
@@ -236,11 +237,12 @@ pub(super) async fn progress(
     request: &Frame,
 ) -> Result<String, Refused> {
     let (group, topic) = (request.text("consumerGroup"), request.text("topic"));
-    // The tools ask the brokers of all clusters, and give up at the first that refuses.
-    let is_known = session.service.node.state.read().group(group).is_some();
-    let rows = if is_known { rows(session, asked, group, topic)? } else { Vec::new() };
     let got = consumed(session, caller, group, topic).await?;
-    stats(session, got, rows).await
+    let (asked, group, topic) = (asked.clone(), group.to_owned(), topic.to_owned());
+    let read = reading(&session.service.node, move |node| {
+        Ok(stats(node, &got, &rows(node, &asked, &group, &topic)))
+    });
+    Ok(read.await?)
 }
 
 /// What a group got in the last minute from a topic; an empty name stands for all topics.
@@ -255,23 +257,19 @@ pub(super) async fn consumed(
     Ok(session.service.call(caller, &call).await?.pop().unwrap_or_default())
 }
 
-/// `got`: what the group got in the last minute.
-async fn stats(session: &Session, got: Consumed, rows: Vec<Row>) -> Result<String, Refused> {
-    let read = reading(&session.service.node, move |node| {
-        let look = |row: Row| (stored_ms(node, row.topic_id, row.queue_id, row.offset), row);
-        Ok(Vec::from_iter(rows.into_iter().map(look)))
-    });
-    let offsets = table(read.await?.into_iter().map(|(last_ms, row)| {
+/// `got`: what the group got in the last minute. Reads the tables, and takes time for each queue.
+fn stats(node: &Node, got: &Consumed, rows: &[Row]) -> String {
+    let offsets = table(rows.iter().map(|row| {
         let offsets = json!({
             "brokerOffset": row.queue.max,
             "consumerOffset": row.offset,
-            "lastTimestamp": last_ms,
+            "lastTimestamp": stored_ms(node, row.topic_id, row.queue_id, row.offset),
             "pullOffset": row.offset,
         });
-        (queue(session, &row.topic, row.queue_id), offsets)
+        (queue(node, &row.topic, row.queue_id), offsets)
     }));
     let per_second = got.messages / f64::from(BROKER_NAMES) / MINUTE.as_secs_f64();
-    Ok(format!(r#"{{"consumeTps":{per_second},"offsetTable":{offsets}}}"#))
+    format!(r#"{{"consumeTps":{per_second},"offsetTable":{offsets}}}"#)
 }
 
 /// How far all groups are, and how much is left to consume.
@@ -281,33 +279,35 @@ pub(super) async fn all_progress(
     asked: &Asked,
 ) -> Result<String, Refused> {
     let groups = session.service.node.state.in_groups(|group| group.name.clone());
-    let (mut all, mut left) = (Vec::new(), 0);
-    let mut bytes = 0;
     let call = GetConsumed { groups, topic: None };
     let got = session.service.call(caller, &call).await?;
-    for (group, got) in call.groups.into_iter().zip(got) {
-        if bytes > ALL_BYTES_MAX {
-            let text =
-                "there are too many groups for one answer; ask for one with consumerProgress";
-            return Err(malformed(text));
+    let (asked, address) = (asked.clone(), json!(session.local_address.to_string()));
+    let read = reading(&session.service.node, move |node| {
+        let (mut all, mut left, mut bytes) = (Vec::new(), 0, 0);
+        for (group, got) in call.groups.into_iter().zip(got) {
+            if bytes > ALL_BYTES_MAX {
+                return Ok(None);
+            }
+            let rows = rows(node, &asked, &group, "");
+            if rows.is_empty() {
+                continue;
+            }
+            left += rows.iter().map(|row| row.queue.max.saturating_sub(row.offset)).sum::<u64>();
+            all.push(format!("{{{}:[{}]}}", json!(group), stats(node, &got, &rows)));
+            bytes += all.last().map_or(0, String::len);
         }
-        // One that was deleted meanwhile has none.
-        let Ok(rows) = rows(session, asked, &group, "") else { continue };
-        if rows.is_empty() {
-            continue;
-        }
-        left += rows.iter().map(|row| row.queue.max.saturating_sub(row.offset)).sum::<u64>();
-        all.push(format!("{{{}:[{}]}}", json!(group), stats(session, got, rows).await?));
-        bytes += all.last().map_or(0, String::len);
-    }
-    let address = json!(session.local_address.to_string());
-    let all = all.join(",");
-    Ok(format!(r#"{{"brokerAddr":{address},"consumeStatsList":[{all}],"totalDiff":{left}}}"#))
+        let all = all.join(",");
+        Ok(Some(format!(
+            r#"{{"brokerAddr":{address},"consumeStatsList":[{all}],"totalDiff":{left}}}"#
+        )))
+    });
+    let text = "there are too many groups for one answer; ask for one with consumerProgress";
+    read.await?.ok_or_else(|| malformed(text))
 }
 
-fn rows(session: &Session, asked: &Asked, group: &str, only: &str) -> Result<Vec<Row>, Refused> {
-    let node = &session.service.node;
-    Ok(node.state.find_all(&node.consumed(group)?, |state, ids| {
+/// None for a group that does not exist: the tools ask the brokers of all clusters, and give up at the first that refuses.
+fn rows(node: &Node, asked: &Asked, group: &str, only: &str) -> Vec<Row> {
+    node.state.find_all(&node.consumed(group).unwrap_or_default(), |state, ids| {
         let known = state.consumptions.get(ids).zip(state.topics.get(&ids.1));
         let known = known.filter(|(_, topic)| only.is_empty() || only == topic.record.name);
         let Some((consumption, topic)) = known else { return Vec::new() };
@@ -319,7 +319,7 @@ fn rows(session: &Session, asked: &Asked, group: &str, only: &str) -> Result<Vec
             offset: consumption.progress(queue_id).map_or(queue.min, Progress::commit_offset),
         };
         asked.queues(topic).map(row).collect()
-    }))
+    })
 }
 
 /// What a group consumes.
@@ -385,14 +385,16 @@ pub(super) async fn reset(
 
 /// Offsets by queue, as tools and clients read them.
 fn offset_table(session: &Session, topic: &str, offsets: &[(u32, u64)]) -> String {
-    let offsets = offsets.iter().map(|(id, offset)| (queue(session, topic, *id), json!(offset)));
+    let offsets = offsets
+        .iter()
+        .map(|(id, offset)| (queue(&session.service.node, topic, *id), json!(offset)));
     format!(r#"{{"offsetTable":{}}}"#, table(offsets))
 }
 
 /// The same as clients in C++ read it: they take no objects for keys.
 fn offset_list(session: &Session, topic: &str, offsets: &[(u32, u64)]) -> String {
     let offsets = offsets.iter().map(|(id, offset)| {
-        let mut queue = queue(session, topic, *id);
+        let mut queue = queue(&session.service.node, topic, *id);
         queue["offset"] = json!(offset);
         queue
     });

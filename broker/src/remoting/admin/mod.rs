@@ -106,6 +106,7 @@ impl From<Status> for Refused {
 }
 
 /// The broker name that was asked.
+#[derive(Clone)]
 struct Asked {
     number: u32,
     name: String,
@@ -131,9 +132,9 @@ impl Asked {
 }
 
 /// A queue as classic clients name it.
-fn queue(session: &Session, topic: &str, queue_id: u32) -> Value {
+fn queue(node: &Node, topic: &str, queue_id: u32) -> Value {
     let queue = ClientQueue::of(queue_id);
-    let name = broker_name(&session.service.node.config.broker_group, queue.name);
+    let name = broker_name(&node.config.broker_group, queue.name);
     json!({ "brokerName": name, "queueId": queue.id, "topic": topic })
 }
 

@@ -233,7 +233,7 @@ pub(super) async fn stats(
             "maxOffset": range.max,
             "minOffset": range.min,
         });
-        (queue(session, &name, queue_id), range)
+        (queue(node, &name, queue_id), range)
     }));
     let per_second = recent as f64 / MINUTE.as_secs_f64();
     Ok(format!(r#"{{"offsetTable":{offsets},"topicPutTps":{per_second}}}"#))
