@@ -49,8 +49,11 @@ const HELD_BACK_MAX: usize = 500_000;
 const ANSWER_BYTES_MAX: u64 = 2 << 20;
 /// Deliveries that came back looked at in one choice.
 const DUE_SCANNED_MAX: usize = 512;
-/// Pause between two passes over all of them, in which one choice follows the other at once. Most may be for other filters.
-const DUE_PASS_AFTER_MS: u64 = 5_000;
+/// Pause between two passes over all of them, in which one choice follows the other at once. Most may be for other filters,
+/// or wait for an earlier message of their message group. The pause grows with the number of choices in the pass.
+const DUE_PAUSE_MIN_MS: u64 = 1_000;
+const DUE_PAUSE_MAX_MS: u64 = 5_000;
+const DUE_PAUSE_PER_CHOICE_MS: u64 = 10;
 
 /// Index entries by queue id and offset.
 pub(crate) type IndexEntries = HashMap<(u32, u64), IndexEntry>;
@@ -140,6 +143,8 @@ pub(super) struct Reservations {
     /// Up to which turn each filter wants nothing of what was held back, as of this change of the subscriptions.
     pub(super) ready_from: Vec<(Filter, u64)>,
     pub(super) ready_as_of: u64,
+    /// Choices since the last pass over what came back has ended.
+    pass_choices: u64,
     /// Where to look first among what came back, so that nothing is favoured.
     pub(super) first_due: (u64, u32, u64),
     /// When the next pass over all of it may begin.
@@ -341,8 +346,11 @@ impl Reservations {
         }
         self.first_queue = (self.first_queue + 1) % self.queues.len().max(1);
         if let Some(next) = selection.first_due {
+            self.pass_choices += 1;
             if next <= self.first_due && request.now_ms >= self.next_pass_ms {
-                self.next_pass_ms = request.now_ms + DUE_PASS_AFTER_MS;
+                let pause_ms = std::mem::take(&mut self.pass_choices) * DUE_PAUSE_PER_CHOICE_MS;
+                self.next_pass_ms =
+                    request.now_ms + pause_ms.clamp(DUE_PAUSE_MIN_MS, DUE_PAUSE_MAX_MS);
             }
             self.first_due = next;
         }
@@ -421,7 +429,8 @@ impl Reservations {
         for (at, candidate) in candidates.enumerate() {
             if selection.is_enough(request) || at >= DUE_SCANNED_MAX {
                 selection.more = true;
-                selection.unseen = !view.others.is_empty() && request.now_ms >= self.next_pass_ms;
+                let may_pass_over = request.fifo || !view.others.is_empty();
+                selection.unseen = may_pass_over && request.now_ms >= self.next_pass_ms;
                 selection.first_due = Some(due[at]);
                 break;
             }
