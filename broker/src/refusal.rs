@@ -145,6 +145,12 @@ pub(crate) enum Limit {
          create it with raftmq"
     )]
     Topics { topics: usize, groups: usize },
+    #[error(
+        "consumer groups have {} MiB of filters with more than {short_bytes} bytes, which is the limit: use a shorter filter, \
+         or delete consumer groups that are not used",
+        *max_bytes >> 20
+    )]
+    FilterBytes { max_bytes: usize, short_bytes: usize },
 }
 
 impl Limit {
@@ -159,6 +165,7 @@ impl Limit {
             Self::Answers => "answers",
             Self::Clients { .. } => "clients",
             Self::Topics { .. } => "topics",
+            Self::FilterBytes { .. } => "filter_bytes",
         }
     }
 }

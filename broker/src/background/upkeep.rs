@@ -5,6 +5,7 @@
 use std::collections::HashMap;
 use std::collections::HashSet;
 use std::ops::Range;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -15,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use crate::consume::ack;
 use crate::consume::commit_pulled;
 use crate::consume::lite_topics;
+use crate::lanes::long_bytes;
 use crate::log::clock;
 use crate::node::Node;
 use crate::state::CommandReply;
@@ -140,6 +142,8 @@ async fn sweep(node: &Node) {
                 let _ = node.proposer.propose(&Command::Unsubscribe(unsubscribe)).await;
             }
             lite_topics::sweep(node, since.elapsed()).await;
+        } else {
+            node.lanes.filter_bytes.store(0, Ordering::Relaxed);
         }
     }
 }
@@ -179,9 +183,12 @@ async fn report_messages_out(node: &Node, counted: &mut u64) {
 /// Forgets what has ended. Returns subscriptions that no consumer has used lately: they must go, so that their messages are
 /// not held back forever.
 fn forget_ended(node: &Node, term: u64) -> Vec<wire::Unsubscribe> {
-    let mut unused = Vec::new();
+    let (mut unused, mut filter_bytes) = (Vec::new(), 0);
+    let bytes_of = |it: &Consumption| it.subscriptions.iter().map(long_bytes).sum::<usize>();
     for (ids, lane) in node.lanes.used(term) {
-        if node.state.read().consumptions.get(&ids).is_none() {
+        let bytes = node.state.read().consumptions.get(&ids).map(bytes_of);
+        filter_bytes += bytes.unwrap_or(0);
+        if bytes.is_none() {
             // A receive that waits there looks again within a second.
             node.lanes.forget(ids);
             continue;
@@ -194,6 +201,7 @@ fn forget_ended(node: &Node, term: u64) -> Vec<wire::Unsubscribe> {
             subscription: Some(subscription),
         }));
     }
+    node.lanes.filter_bytes.store(filter_bytes, Ordering::Relaxed);
     unused
 }
 

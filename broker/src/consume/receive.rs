@@ -5,6 +5,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::Context;
 use std::task::Poll;
 use std::time::Duration;
@@ -41,6 +42,7 @@ use crate::lanes::Request;
 use crate::lanes::Unjudged;
 use crate::lanes::Unread;
 use crate::lanes::is_quick;
+use crate::lanes::long_bytes;
 use crate::log::Record;
 use crate::log::clock;
 use crate::node::Node;
@@ -55,6 +57,8 @@ use crate::state::command::Command;
 
 /// Longest time between two looks of a waiting receive; arrivals wake it earlier.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// It skips such a look if another receive with its filter has made one within this time.
+const LOOKED_WITHIN: Duration = Duration::from_millis(250);
 /// Shortest pause of a receive whose group or client may not receive now. A second's worth is saved up
 /// meanwhile, so that the limit of the group is reached none the less.
 pub(super) const PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -129,6 +133,8 @@ impl Call for Receive {
         let mut waiting = None;
         let mut woken_lite = WokenLite { client_id: &caller.client_id, lane: None };
         let mut judged = Judged::default();
+        // Its last look found nothing, and nothing has woken it since.
+        let mut is_idle = false;
         loop {
             node.room.check_delivery()?;
             // While a member starts it counts as one that has queues: no reason to stop the others.
@@ -153,10 +159,13 @@ impl Call for Receive {
                 false => lane.woken(&subscription),
             };
             let arrived = woken.notified();
+            let looks =
+                !is_idle || found.is_repeated || lane.is_time_to_look(&woken, LOOKED_WITHIN);
             let pause = match node.rates.receive(ids.0, rate_max, self.count) {
                 Ok(allowed) if caller.answer.has_room() => {
                     let taker = Taker { node, caller, receive: self, lane: &lane, ids, lite };
-                    let taken = taker.take(allowed, &mut judged).await;
+                    let taken =
+                        if looks { taker.take(allowed, &mut judged).await } else { Ok(Vec::new()) };
                     let count = taken.as_ref().map_or(0, Vec::len);
                     node.rates.received(ids.0, rate_max, allowed, count);
                     let messages = taken?;
@@ -187,14 +196,16 @@ impl Call for Receive {
             }
             // A message in a lite topic wakes only one of its subscribers, and it has to be one that waits here.
             let _waits = pause.is_none().then(|| Arc::downgrade(&woken));
-            tokio::select! {
+            let next_look = until.min(now + pause.unwrap_or(LOOK_INTERVAL));
+            is_idle = tokio::select! {
                 // Not for one that may not have it.
-                () = arrived, if pause.is_none() => (),
-                () = tokio::time::sleep_until(until.min(now + pause.unwrap_or(LOOK_INTERVAL))) => (),
+                () = arrived, if pause.is_none() => false,
+                // It always looks once more before it ends.
+                () = tokio::time::sleep_until(next_look) => pause.is_none() && next_look < until,
                 () = node.until_not_leading(term) => {
                     return Err(Failure::Elsewhere(ProposeError::NotLeader));
                 }
-            }
+            };
         }
     }
 }
@@ -226,6 +237,8 @@ struct Found {
     is_known: bool,
     /// Whether a group that begins at the end is as old as the topic or older: it never missed it, and gets all of it.
     is_younger: bool,
+    /// Whether messages are out that went to a receive with the same attempt id.
+    is_repeated: bool,
 }
 
 fn find(
@@ -247,7 +260,8 @@ fn find(
     let is_known = lite || consumption.is_some_and(|it| it.subscriptions.contains(subscription));
     let begins_last = group.start.is_some_and(|it| it.kind() == wire::start::Kind::Last);
     let is_younger = begins_last && found.record.created_ms >= group.created_ms;
-    Ok(Found { ids, rate_max: group.receive_rate_max, lite, is_known, is_younger })
+    let is_repeated = consumption.is_some_and(|it| it.attempts.contains_key(&receive.attempt_hash));
+    Ok(Found { ids, rate_max: group.receive_rate_max, lite, is_known, is_younger, is_repeated })
 }
 
 /// A consumer of lite topics says which it wants by name.
@@ -269,6 +283,7 @@ async fn subscribe(
     subscription: &wire::Subscription,
     is_younger: bool,
 ) -> Result<(), Failure> {
+    node.lanes.check_room(subscription)?;
     let command = Command::Subscribe(wire::Subscribe {
         group_id: ids.0,
         topic_id: ids.1,
@@ -280,7 +295,10 @@ async fn subscribe(
     let queue_count = node.state.read().topics.get(&ids.1).map_or(1, |topic| topic.queues.len());
     match node.proposer.propose_encoded(command::encode(&command).changing(queue_count)).await? {
         CommandReply::Rejected(rejection) => Err(rejection.into()),
-        _ => Ok(()),
+        _ => {
+            node.lanes.filter_bytes.fetch_add(long_bytes(subscription), Ordering::Relaxed);
+            Ok(())
+        }
     }
 }
 

@@ -5,6 +5,8 @@
 mod lag;
 mod waiting;
 
+use std::sync::atomic::Ordering;
+
 use raftmq_proto::raftmq as wire;
 
 pub(crate) use self::lag::Lag;
@@ -43,6 +45,7 @@ fn process(node: &Node, status: &wire::NodeStatusResponse, page: &mut Page) {
         ("requests", node.memory.request_bytes() as u64),
         ("answers", node.memory.answer_bytes() as u64),
         ("clients", node.clients.bytes() as u64),
+        ("filters", node.lanes.filter_bytes.load(Ordering::Relaxed) as u64),
     ];
     for (component, bytes) in own.into_iter().chain(node.raft.memory()) {
         page.add("raftmq_memory_bytes", &[("component", component)], bytes);

@@ -12,7 +12,7 @@ use tonic::Status;
 use tonic::service::Routes;
 
 use super::message;
-use super::receive::filter;
+use super::receive::parse_filter;
 use crate::admin::Shown;
 use crate::admin::backups::Parts;
 use crate::call::Refusal;
@@ -63,7 +63,7 @@ impl TryFrom<&v2::FilterExpression> for Filter {
     type Error = Refusal;
 
     fn try_from(expression: &v2::FilterExpression) -> Result<Self, Refusal> {
-        filter(Some(expression))
+        parse_filter(expression)
     }
 }
 

@@ -50,7 +50,7 @@ pub(crate) async fn receive(
         long_polling_timeout: duration(request.wait_ms),
         ..Default::default()
     };
-    let receive = super::receive::receive(&request, caller)?;
+    let receive = super::receive::receive(&request, caller).await?;
     let received = service.call(caller, &receive).await?;
     let messages = received.into_iter().map(|one| delivered(one, &topic, receive.invisible));
     Ok(wire::ReceiveResponse { messages: messages.collect() })

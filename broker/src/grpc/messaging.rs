@@ -460,7 +460,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             let mut handles = Vec::new();
             let received = async {
                 let caller = caller?;
-                let receive = receive::receive(&request, &caller)?;
+                let receive = receive::receive(&request, &caller).await?;
                 let messages = service.call(&caller, &receive).await?;
                 handles = receive.receipt_handles(&messages);
                 Ok((messages, receive.invisible))
@@ -552,7 +552,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         let request = request.into_inner();
         let pulled = async {
             let caller = caller?;
-            let pull = receive::pull(&request, &caller)?;
+            let pull = receive::pull(&request, &caller).await?;
             self.service.pull(&caller, &pull).await
         };
         let pulled: Result<Pulled, Refusal> = pulled.await;
@@ -859,7 +859,7 @@ mod tests {
             let receive = v2::ReceiveMessageRequest { auto_renew: true, ..Default::default() };
             let request = request(language, receive);
             let caller = service.caller("receive_message", &request).unwrap();
-            let receive = receive::receive(request.get_ref(), &caller).unwrap();
+            let receive = receive::receive(request.get_ref(), &caller).await.unwrap();
             assert_eq!(receive.one_per_message_group, expected, "{language}");
         }
         raft.shutdown().await;

@@ -35,7 +35,7 @@ const POLLING_MAX: Duration = Duration::from_secs(20);
 /// A receive that would have to be cut below this is refused rather than cut.
 const POLLING_MIN: Duration = Duration::from_secs(5);
 
-pub(super) fn receive(
+pub(super) async fn receive(
     request: &v2::ReceiveMessageRequest,
     caller: &Caller,
 ) -> Result<Receive, Refusal> {
@@ -47,7 +47,7 @@ pub(super) fn receive(
     Ok(Receive {
         topic: name(caller, topic),
         group: name(caller, request.group.as_ref()),
-        filter: filter(request.filter_expression.as_ref())?,
+        filter: filter(request.filter_expression.as_ref()).await?,
         count: request.batch_size.clamp(1, MESSAGES_MAX) as usize,
         wait: polling_time(request, caller)?,
         invisible,
@@ -58,7 +58,10 @@ pub(super) fn receive(
     })
 }
 
-pub(super) fn pull(request: &v2::PullMessageRequest, caller: &Caller) -> Result<Pull, Refusal> {
+pub(super) async fn pull(
+    request: &v2::PullMessageRequest,
+    caller: &Caller,
+) -> Result<Pull, Refusal> {
     let queue = request.message_queue.clone().unwrap_or_default();
     let wait = request.long_polling_timeout.and_then(duration);
     Ok(Pull {
@@ -66,7 +69,7 @@ pub(super) fn pull(request: &v2::PullMessageRequest, caller: &Caller) -> Result<
         group: name(caller, request.group.as_ref()),
         queue_id: queue.id.into(),
         offset: request.offset,
-        filter: filter(request.filter_expression.as_ref())?,
+        filter: filter(request.filter_expression.as_ref()).await?,
         count: request.batch_size.clamp(1, MESSAGES_MAX) as usize,
         wait: wait.unwrap_or_default().min(POLLING_MAX),
         commit: None,
@@ -84,8 +87,13 @@ pub(super) fn name(caller: &Caller, resource: Option<&v2::Resource>) -> String {
     names::in_namespace(namespace, &resource.name)
 }
 
-pub(super) fn filter(expression: Option<&v2::FilterExpression>) -> Result<Filter, Refusal> {
+async fn filter(expression: Option<&v2::FilterExpression>) -> Result<Filter, Refusal> {
     let Some(expression) = expression else { return Ok(Filter::All) };
+    let _turn = Filter::turn_to_parse(&expression.expression).await;
+    parse_filter(expression)
+}
+
+pub(super) fn parse_filter(expression: &v2::FilterExpression) -> Result<Filter, Refusal> {
     let filter_type = match known::<v2::FilterType>("filter type", expression.r#type)? {
         v2::FilterType::Sql => FilterType::Sql,
         v2::FilterType::Tag | v2::FilterType::Unspecified => FilterType::Tag,

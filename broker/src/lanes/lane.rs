@@ -19,6 +19,8 @@ use std::collections::BTreeMap;
 use std::collections::HashMap;
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
@@ -30,6 +32,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::Semaphore;
 
 use super::filter::Filter;
+use super::filter::SHORT_BYTES_MAX;
 use super::judge::JUDGES_MAX;
 use super::judge::Unjudged;
 use super::known::Unread;
@@ -63,12 +66,13 @@ const AHEAD_MAX: usize = 131_072;
 const ARRIVED_MAX: usize = 65_536;
 /// Confirmed deliveries that a clean-up looks at in one step: receives wait for their lock.
 const CONFIRMED_STEP: usize = 1024;
+/// Bytes of the long filters of all lanes. Every node keeps them, and the leader several times.
+const FILTER_BYTES_MAX: usize = 64 << 20;
 
 /// One consumer group in one topic.
 pub(crate) struct Lane {
     reservations: Mutex<Reservations>,
-    /// Each wakes one receive with this subscription that waits for messages.
-    arrived: Mutex<Vec<(wire::Subscription, Arc<Notify>)>>,
+    arrived: Mutex<Vec<Waiters>>,
     pub(super) lite: LiteLane,
     waiting: Arc<Semaphore>,
     /// Held by the one receive that reads index entries: the others want the same, and look again when it has chosen. In a
@@ -79,6 +83,26 @@ pub(crate) struct Lane {
     filters: Mutex<Filters>,
     /// For the one receive or pull that looks at properties of messages, see [`Lanes::turn_to_judge`].
     pub(crate) judging: Arc<Semaphore>,
+}
+
+/// The receives with one subscription that wait for messages.
+struct Waiters {
+    subscription: wire::Subscription,
+    /// Wakes one of them.
+    woken: Arc<Notify>,
+    /// When one of them last looked without being woken.
+    looked: Instant,
+}
+
+impl Waiters {
+    fn is_used(&self) -> bool {
+        Arc::strong_count(&self.woken) > 1
+    }
+}
+
+/// Bytes of a subscription that count for [`FILTER_BYTES_MAX`].
+pub(crate) fn long_bytes(subscription: &wire::Subscription) -> usize {
+    Some(subscription.expression.len()).filter(|bytes| *bytes > SHORT_BYTES_MAX).unwrap_or(0)
 }
 
 /// Filters of the group's subscriptions, and when somebody last received or had messages with them.
@@ -107,13 +131,15 @@ pub struct Lanes {
     /// Deliveries that went to their client, and when, the oldest first: see [`Self::take_arrived`]. While another node
     /// leads, those that went through this one: the next leader may not know.
     arrived: Mutex<VecDeque<(Instant, wire::Receipt)>>,
+    /// Sum of [`long_bytes`] over the subscriptions of all lanes. Each clean-up counts it again.
+    pub(crate) filter_bytes: AtomicUsize,
 }
 
 impl Default for Lanes {
     fn default() -> Self {
         let [judging, ahead] = [JUDGES_MAX, AHEAD_MAX].map(|count| Arc::new(Semaphore::new(count)));
-        let (lanes, arrived) = Default::default();
-        Self { lanes, judging, ahead, arrived }
+        let (lanes, arrived, filter_bytes) = Default::default();
+        Self { lanes, judging, ahead, arrived, filter_bytes }
     }
 }
 
@@ -134,6 +160,19 @@ impl Lanes {
         }
         let of_topic = leading.by_topic.entry(ids.1).or_default();
         of_topic.entry(ids.0).or_insert_with(|| Arc::new(Lane::new())).clone()
+    }
+
+    /// Checks whether there is room for a further subscription.
+    ///
+    /// # Errors
+    /// Its filter is long, and there are too many of those.
+    pub(crate) fn check_room(&self, subscription: &wire::Subscription) -> Result<(), Refusal> {
+        let bytes = long_bytes(subscription);
+        if bytes > 0 && self.filter_bytes.load(Ordering::Relaxed) + bytes > FILTER_BYTES_MAX {
+            let (max_bytes, short_bytes) = (FILTER_BYTES_MAX, SHORT_BYTES_MAX);
+            return Err(Refusal::over_limit(Limit::FilterBytes { max_bytes, short_bytes }));
+        }
+        Ok(())
     }
 
     /// The lanes that receives have used in the leadership of `term`, with their ids.
@@ -394,20 +433,32 @@ impl Lane {
     /// What wakes a receive with this subscription.
     pub(crate) fn woken(&self, subscription: &wire::Subscription) -> Arc<Notify> {
         let mut arrived = self.arrived.lock();
-        if let Some((_, woken)) = arrived.iter().find(|(known, _)| known == subscription) {
-            return woken.clone();
+        if let Some(known) = arrived.iter().find(|known| known.subscription == *subscription) {
+            return known.woken.clone();
         }
-        let woken = Arc::<Notify>::default();
-        arrived.push((subscription.clone(), woken.clone()));
+        let (subscription, woken) = (subscription.clone(), Arc::<Notify>::default());
+        arrived.push(Waiters { subscription, woken: woken.clone(), looked: Instant::now() });
         woken
+    }
+
+    /// Whether a receive that nothing has woken is to look for messages. A look costs time for each queue, and one in this
+    /// `interval` serves all that wait for `woken`.
+    pub(crate) fn is_time_to_look(&self, woken: &Arc<Notify>, interval: Duration) -> bool {
+        let mut arrived = self.arrived.lock();
+        let own = arrived.iter_mut().find(|known| Arc::ptr_eq(&known.woken, woken));
+        let Some(own) = own else { return true };
+        let is_time = own.looked.elapsed() >= interval;
+        if is_time {
+            own.looked = Instant::now();
+        }
+        is_time
     }
 
     /// Wakes one waiting receive of each subscription: a message that one does not want may be for another.
     pub(crate) fn wake(&self) {
         let mut arrived = self.arrived.lock();
-        // Somebody waits.
-        arrived.retain(|(_, woken)| Arc::strong_count(woken) > 1);
-        arrived.iter().for_each(|(_, woken)| woken.notify_one());
+        arrived.retain(Waiters::is_used);
+        arrived.iter().for_each(|waiters| waiters.woken.notify_one());
     }
 
     /// A place among those that wait here, while it is held.
@@ -484,9 +535,25 @@ impl Lane {
         self.confirmed.lock().get(&(receipt.queue_id, receipt.offset)) == Some(&receipt.nonce)
     }
 
+    /// Forgets the filters of subscriptions that have ended. Receives do so, too, but none may come.
+    fn forget_filters(&self, state: &SharedState, ids: (u32, u32)) {
+        self.arrived.lock().retain(Waiters::is_used);
+        let mut reservations = self.reservations.lock();
+        let mut filters = self.filters.lock();
+        let state = state.read();
+        let Some(consumption) = state.consumptions.get(&ids) else { return };
+        if reservations.ready_as_of != consumption.subscriptions_at {
+            reservations.ready_from.clear();
+        }
+        if filters.changed_at != Some(consumption.subscriptions_at) {
+            filters.known.retain(|known| consumption.subscriptions.contains(&known.subscription));
+        }
+    }
+
     /// Forgets deliveries that have ended, and what was read ahead: perhaps no receive needs it any more.
     pub(crate) fn forget_ended(&self, state: &SharedState, ids: (u32, u32)) {
         self.reservations.lock().ahead.clear();
+        self.forget_filters(state, ids);
         self.lite.forget_gone(state, ids);
         let mut from = (0, 0);
         loop {
@@ -777,6 +844,8 @@ mod tests {
         let unsubscribe = wire::Unsubscribe { group_id: 1, topic_id: 1, subscription };
         node.proposer.propose(&Command::Unsubscribe(unsubscribe)).await.unwrap();
         assert!(unseen().is_empty(), "it would be removed again and again");
+        lane.forget_ended(&node.state, (1, 1));
+        assert_eq!(lane.filters.lock().known.len(), 1, "it stays in memory");
         raft.shutdown().await;
     }
 
@@ -792,6 +861,79 @@ mod tests {
         let woken = lane.woken(&Filter::All.subscription());
         pending.decided(&lane).await.1.unwrap();
         assert!(woken.notified().now_or_never().is_some());
+        raft.shutdown().await;
+    }
+
+    #[test]
+    fn long_filters_are_limited_and_leave_room_for_short_ones() {
+        let lanes = Lanes::default();
+        let check = |bytes: usize| {
+            let expression = "a".repeat(bytes);
+            lanes.check_room(&wire::Subscription { expression, ..Default::default() })
+        };
+        lanes.filter_bytes.store(FILTER_BYTES_MAX - 1000, Ordering::Relaxed);
+        assert_eq!(check(1000), Ok(()));
+        assert!(check(1001).unwrap_err().to_string().contains("64 MiB"));
+        lanes.filter_bytes.store(2 * FILTER_BYTES_MAX, Ordering::Relaxed);
+        assert_eq!(check(SHORT_BYTES_MAX), Ok(()));
+    }
+
+    #[test]
+    fn one_waiting_receive_looks_for_all_with_its_filter() {
+        const INTERVAL: Duration = Duration::from_secs(2);
+        let lane = Lane::new();
+        let other = Filter::parse(wire::FilterType::Tag, "a").unwrap();
+        let [one, same, other] =
+            [Filter::All, Filter::All, other].map(|filter| lane.woken(&filter.subscription()));
+        std::thread::sleep(INTERVAL);
+        let looks = [one, same, other].map(|woken| lane.is_time_to_look(&woken, INTERVAL));
+        assert_eq!(looks, [true, false, true]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_retry_does_not_wait_behind_what_came_back_in_a_stuck_message_group() {
+        const MANY: u64 = 3000;
+        let (node, raft, _directory) = assemble_alone().await;
+        fill(&node).await;
+        let hash = |offset: u64| if offset < MANY { 7 } else { 8 };
+        let message = |offset: u64| NewMessage {
+            queue_id: 2,
+            message_group_hash: hash(offset),
+            message_id: format!("grouped-{offset}").into(),
+            ..NewMessage::default()
+        };
+        let messages = (0..=MANY).map(message).collect();
+        node.proposer.propose(&Command::Send(Send { topic_id: 1, messages })).await.unwrap();
+        let checkout = |part: wire::QueueCheckout, visible_at_ms| {
+            let (queues, (group_id, topic_id)) = (vec![part], (1, 1));
+            let checkout =
+                wire::Checkout { group_id, topic_id, queues, visible_at_ms, ..Default::default() };
+            Command::Checkout(checkout)
+        };
+        // All come back, and somebody takes the first one again.
+        let all = wire::QueueCheckout {
+            queue_id: 2,
+            next_offset: MANY + 1,
+            taken: (0..=MANY).collect(),
+            taken_message_groups: (0..=MANY).map(hash).collect(),
+            ..Default::default()
+        };
+        let first = wire::QueueCheckout { queue_id: 2, again: vec![0], ..Default::default() };
+        let passed =
+            |queue_id| wire::QueueCheckout { queue_id, next_offset: 3, ..Default::default() };
+        let later_ms = clock::now_ms() + 600_000;
+        for (part, visible_at_ms) in [(passed(0), 1), (passed(1), 1), (all, 1), (first, later_ms)] {
+            node.proposer.propose(&checkout(part, visible_at_ms)).await.unwrap();
+        }
+        let (lane, known) = (Lane::new(), Known::default());
+        let woken = lane.woken(&Filter::All.subscription());
+        let pending = loop {
+            match choose(&node, &lane, &known, 1, true).await {
+                Choice::Made(pending) => break pending,
+                _ => woken.notified().now_or_never().expect("the receive would wait"),
+            }
+        };
+        assert_eq!(Vec::from_iter(pending.entries.into_keys()), [(2, MANY)]);
         raft.shutdown().await;
     }
 

@@ -20,5 +20,6 @@ pub(crate) use self::lane::Choice;
 pub(crate) use self::lane::Lane;
 pub(crate) use self::lane::Lanes;
 pub(crate) use self::lane::PendingCheckout;
+pub(crate) use self::lane::long_bytes;
 pub(crate) use self::select::IndexEntries;
 pub(crate) use self::select::Request;

@@ -114,9 +114,9 @@ pub(super) async fn pull(
     let said = group_filter(session, &caller, request, flags).await?;
     let pull = Pull {
         filter: match &said {
-            Some(said) => parse(said.is_sql, &said.expression)?,
+            Some(said) => parse(said.is_sql, &said.expression).await?,
             None if flags & HAS_FILTER != 0 => {
-                parse(request.text("expressionType") == SQL, request.text("subscription"))?
+                parse(request.text("expressionType") == SQL, request.text("subscription")).await?
             }
             // What a consumer gave back has passed its filter.
             None => Filter::All,
@@ -192,12 +192,13 @@ async fn group_filter(
 /// Type of expressions that are conditions.
 pub(super) const SQL: &str = "SQL92";
 
-pub(super) fn parse(is_sql: bool, expression: &str) -> Result<Filter, Refused> {
+pub(super) async fn parse(is_sql: bool, expression: &str) -> Result<Filter, Refused> {
     if expression.len() > EXPRESSION_BYTES_MAX {
         let text = format!("the filter expression has more than {EXPRESSION_BYTES_MAX} bytes");
         return Err(Refusal::Filter(text).into());
     }
     let filter_type = if is_sql { FilterType::Sql } else { FilterType::Tag };
+    let _turn = Filter::turn_to_parse(expression).await;
     Ok(Filter::parse(filter_type, expression)?)
 }
 
@@ -455,10 +456,10 @@ mod tests {
     use super::*;
 
     /// All nodes keep the filters of consumers to which the broker hands messages.
-    #[test]
-    fn a_filter_is_no_longer_than_that_of_other_clients() {
-        let is_taken = |bytes: usize| parse(false, &"a".repeat(bytes)).is_ok();
-        assert!(is_taken(EXPRESSION_BYTES_MAX) && !is_taken(EXPRESSION_BYTES_MAX + 1));
+    #[tokio::test]
+    async fn a_filter_is_no_longer_than_that_of_other_clients() {
+        let is_taken = async |bytes: usize| parse(false, &"a".repeat(bytes)).await.is_ok();
+        assert!(is_taken(EXPRESSION_BYTES_MAX).await && !is_taken(EXPRESSION_BYTES_MAX + 1).await);
     }
 
     #[test]

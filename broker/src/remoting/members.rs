@@ -271,6 +271,10 @@ pub(super) async fn receives(
     group: &str,
 ) -> Result<(), Refused> {
     let clients = &session.service.node.clients;
+    // It asks for each of its topics, and its profile has all of them.
+    if clients.is_handed(client_id, group) {
+        return Ok(());
+    }
     // It says what it is to one node after the other, and asks this at any.
     let known = async {
         loop {
@@ -294,7 +298,7 @@ pub(super) async fn receives(
 }
 
 /// A consumer asks whether its filters can be used, before it starts.
-pub(super) fn check_config(request: &Frame) -> Result<Frame, Refused> {
+pub(super) async fn check_config(request: &Frame) -> Result<Frame, Refused> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
     struct Check {
@@ -302,7 +306,7 @@ pub(super) fn check_config(request: &Frame) -> Result<Frame, Refused> {
     }
     let check: Check = super::json(&request.body)?;
     if let Some(subscription) = check.subscription_data {
-        parse(subscription.is_sql(), &subscription.sub_string)?;
+        parse(subscription.is_sql(), &subscription.sub_string).await?;
     }
     Ok(request.response(codes::SUCCESS))
 }

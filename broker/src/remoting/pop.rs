@@ -132,7 +132,7 @@ pub(super) async fn receive(
     let receive = Receive {
         topic: request.text("topic").to_owned(),
         group: request.text("consumerGroup").to_owned(),
-        filter: parse(request.text("expType") == SQL, request.text("exp"))?,
+        filter: parse(request.text("expType") == SQL, request.text("exp")).await?,
         count: number("maxMsgNums").map_or(1, |count| (count as usize).clamp(1, MESSAGES_MAX)),
         wait,
         invisible: Duration::from_millis(invisible_ms),

@@ -589,7 +589,7 @@ impl Session {
             }
             codes::HEART_BEAT => members::heartbeat(self, caller, request).await,
             codes::UNREGISTER_CLIENT => members::unregister(self, caller, request).await,
-            codes::CHECK_CLIENT_CONFIG => members::check_config(request),
+            codes::CHECK_CLIENT_CONFIG => members::check_config(request).await,
             codes::GET_CONSUMER_LIST_BY_GROUP => members::list(self, caller, request).await,
             codes::GET_ROUTEINFO_BY_TOPIC => route::of_topic(self, request),
             codes::GET_BROKER_CLUSTER_INFO => route::clusters(self, request),

@@ -12,11 +12,19 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::FilterType;
 use serde::Deserialize;
 use serde::Serialize;
+use tokio::sync::Semaphore;
+use tokio::sync::SemaphorePermit;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::sql::Seen;
 use crate::refusal::Refusal;
 use crate::state::command::tag_hash;
+
+/// Bytes of a short filter, which costs less time and memory than the request that brings it.
+pub(crate) const SHORT_BYTES_MAX: usize = 256;
+
+/// Who parses a long filter.
+static PARSING: Semaphore = Semaphore::const_new(1);
 
 /// Which messages a consumer wants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,12 +41,56 @@ pub(crate) enum Filter {
 /// Tags of a filter.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Tags {
-    tags: BTreeSet<String>,
-    /// What index entries carry of them.
-    hashes: BTreeSet<u64>,
+    /// See [`Filter::text`].
+    text: String,
+    /// Sorted. For each tag: the hash that index entries carry, and where in `text` it begins and ends.
+    tags: Vec<(u64, u32, u32)>,
+}
+
+impl Tags {
+    /// Joins them by `||`. No message has a tag with a bar, but a filter may name one.
+    fn new(names: &BTreeSet<&str>) -> Self {
+        let (mut text, mut tags) = (String::new(), Vec::with_capacity(names.len()));
+        for tag in names {
+            if !text.is_empty() {
+                let bar = text.ends_with('|') || tag.starts_with('|');
+                text.push_str(if bar { " || " } else { "||" });
+            }
+            tags.push((tag_hash(Some(tag)), text.len() as u32, (text.len() + tag.len()) as u32));
+            text.push_str(tag);
+        }
+        if text == "*" {
+            // The tag of that name, among others that are empty; alone it would mean every message.
+            text.push_str("||");
+        }
+        tags.sort_unstable();
+        Self { text, tags }
+    }
+
+    fn with_hash(&self, hash: u64) -> impl Iterator<Item = &str> {
+        let from = self.tags.partition_point(|(own, ..)| *own < hash);
+        let same = self.tags[from..].iter().take_while(move |(own, ..)| *own == hash);
+        same.map(|(_, begin, end)| &self.text[*begin as usize..*end as usize])
+    }
+
+    fn contains(&self, tag: &str) -> bool {
+        self.with_hash(tag_hash(Some(tag))).any(|own| own == tag)
+    }
 }
 
 impl Filter {
+    /// Waits until `text` may be parsed, and the caller holds the result until it is. A long filter takes a millisecond, so
+    /// they are parsed one at a time, and other requests run in between.
+    pub async fn turn_to_parse(text: &str) -> Option<SemaphorePermit<'static>> {
+        if text.len() <= SHORT_BYTES_MAX {
+            return None;
+        }
+        // An error means that the semaphore was closed, which nobody does.
+        let turn = PARSING.acquire().await.ok();
+        tokio::task::yield_now().await;
+        turn
+    }
+
     /// Parses a filter expression. One that does not say its type is one of tags; an empty one and `*` want
     /// everything.
     ///
@@ -55,18 +107,13 @@ impl Filter {
         if text.is_empty() || text == "*" {
             return Ok(Self::All);
         }
-        let tags: BTreeSet<String> = text
-            .split("||")
-            .map(str::trim)
-            .filter(|tag| !tag.is_empty())
-            .map(str::to_owned)
-            .collect();
+        let tags =
+            BTreeSet::from_iter(text.split("||").map(str::trim).filter(|tag| !tag.is_empty()));
         if tags.is_empty() {
             let text = format!("the filter expression {text:?} names no tag");
             return Err(Refusal::Filter(text));
         }
-        let hashes = tags.iter().map(|tag| tag_hash(Some(tag))).collect();
-        Ok(Self::Tags(Arc::new(Tags { tags, hashes })))
+        Ok(Self::Tags(Arc::new(Tags::new(&tags))))
     }
 
     /// The filter of a subscription, unless it is one that a later version took.
@@ -98,7 +145,7 @@ impl Filter {
     pub fn may_match(&self, tag_hash: u64) -> bool {
         match self {
             Self::All | Self::Sql(_) => true,
-            Self::Tags(tags) => tags.hashes.contains(&tag_hash),
+            Self::Tags(tags) => tags.with_hash(tag_hash).next().is_some(),
         }
     }
 
@@ -112,7 +159,7 @@ impl Filter {
     pub fn matches_message(&self, message: &wire::Message, is_dead_letter: bool) -> bool {
         match self {
             Self::All => true,
-            Self::Tags(wanted) => message.tag.as_ref().is_some_and(|tag| wanted.tags.contains(tag)),
+            Self::Tags(wanted) => message.tag.as_ref().is_some_and(|tag| wanted.contains(tag)),
             Self::Sql(condition) => condition.matches(&Seen { message, is_dead_letter }),
         }
     }
@@ -121,27 +168,10 @@ impl Filter {
     pub fn text(&self) -> (FilterType, String) {
         match self {
             Self::All => (FilterType::Tag, "*".to_owned()),
-            Self::Tags(wanted) => (FilterType::Tag, tags_text(&wanted.tags)),
+            Self::Tags(wanted) => (FilterType::Tag, wanted.text.clone()),
             Self::Sql(condition) => (FilterType::Sql, condition.source().to_owned()),
         }
     }
-}
-
-/// Tags joined by `||`. No message has a tag with a bar, but a filter may name one.
-fn tags_text(tags: &BTreeSet<String>) -> String {
-    let mut text = String::new();
-    for tag in tags {
-        if !text.is_empty() {
-            let bar = text.ends_with('|') || tag.starts_with('|');
-            text.push_str(if bar { " || " } else { "||" });
-        }
-        text.push_str(tag);
-    }
-    if text == "*" {
-        // The tag of that name, among others that are empty; alone it would mean every message.
-        text.push_str("||");
-    }
-    text
 }
 
 impl TryFrom<(i32, String)> for Filter {
@@ -240,6 +270,15 @@ mod tests {
         assert!(text.starts_with("filter expression, column 7: expected IS NULL"), "{text}");
         let refusal = parse(FilterType::Sql, "").unwrap_err();
         assert_eq!(refusal.to_string(), "filter expression, column 1: expected a condition");
+    }
+
+    #[tokio::test]
+    async fn a_short_filter_does_not_wait_for_long_ones() {
+        use futures::FutureExt;
+        let long = "a".repeat(SHORT_BYTES_MAX + 1);
+        let _turn = Filter::turn_to_parse(&long).await.unwrap();
+        assert_eq!(PARSING.available_permits(), 0);
+        assert!(Filter::turn_to_parse(&long[1..]).now_or_never().is_some());
     }
 
     #[test]

@@ -13,16 +13,20 @@ mod evaluate;
 mod lexer;
 mod parser;
 mod properties;
+mod recent;
 
 #[cfg(test)]
 mod naive_test;
 #[cfg(test)]
 mod rules_test;
 
+use std::sync::Arc;
+
 use self::ast::Node;
 use self::evaluate::is_true;
 pub use self::properties::Properties;
 pub use self::properties::Seen;
+use super::SHORT_BYTES_MAX;
 
 /// How deep parentheses, signs and operators may nest.
 const DEPTH_MAX: usize = 128;
@@ -35,7 +39,8 @@ const BLANKS: [char; 5] = [' ', '\t', '\n', '\r', '\x0c'];
 pub struct Expression {
     /// What it was compiled from, without blanks around it.
     source: Box<str>,
-    root: Node,
+    /// `None`: it is long, and [`recent`] has its tree.
+    root: Option<Arc<Node>>,
 }
 
 /// Why a text is not a condition.
@@ -54,11 +59,17 @@ impl Expression {
     /// # Errors
     /// The first place, from the left, where the text departs from the grammar.
     pub fn parse(text: &str) -> Result<Self, SyntaxError> {
-        let root = parser::parse(text).map_err(|error| SyntaxError {
+        let source = text.trim_matches(BLANKS);
+        let parse = || parser::parse(text).map(Arc::new);
+        let root = match source.len() <= SHORT_BYTES_MAX {
+            true => parse().map(Some),
+            false => recent::tree(source, parse).map(|_| None),
+        };
+        let root = root.map_err(|error| SyntaxError {
             column: text.get(..error.at).map_or(0, |before| before.chars().count()) + 1,
             expected: error.expected,
         })?;
-        Ok(Self { source: text.trim_matches(BLANKS).into(), root })
+        Ok(Self { source: source.into(), root })
     }
 
     /// What it was compiled from; compiling that gives an equal expression.
@@ -68,7 +79,12 @@ impl Expression {
 
     /// Whether the condition is true of these properties: neither false nor unknown.
     pub fn matches(&self, properties: &impl Properties) -> bool {
-        is_true(&self.root, properties)
+        if let Some(root) = &self.root {
+            return is_true(root, properties);
+        }
+        // It was parsed before, so there is no error.
+        let root = recent::tree(&self.source, || parser::parse(&self.source).map(Arc::new));
+        root.is_ok_and(|root| is_true(&root, properties))
     }
 }
 
