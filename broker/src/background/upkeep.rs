@@ -183,12 +183,13 @@ async fn report_messages_out(node: &Node, counted: &mut u64) {
 /// Forgets what has ended. Returns subscriptions that no consumer has used lately: they must go, so that their messages are
 /// not held back forever.
 fn forget_ended(node: &Node, term: u64) -> Vec<wire::Unsubscribe> {
-    let (mut unused, mut filter_bytes) = (Vec::new(), 0);
-    let bytes_of = |it: &Consumption| it.subscriptions.iter().map(long_bytes).sum::<usize>();
+    let filter_bytes = node.state.find_all(&node.state.consumed(), |state, ids| {
+        Some(state.consumptions.get(ids)?.subscriptions.iter().map(long_bytes).sum::<usize>())
+    });
+    node.lanes.filter_bytes.store(filter_bytes.into_iter().sum(), Ordering::Relaxed);
+    let mut unused = Vec::new();
     for (ids, lane) in node.lanes.used(term) {
-        let bytes = node.state.read().consumptions.get(&ids).map(bytes_of);
-        filter_bytes += bytes.unwrap_or(0);
-        if bytes.is_none() {
+        if node.state.read().consumptions.get(&ids).is_none() {
             // A receive that waits there looks again within a second.
             node.lanes.forget(ids);
             continue;
@@ -201,7 +202,6 @@ fn forget_ended(node: &Node, term: u64) -> Vec<wire::Unsubscribe> {
             subscription: Some(subscription),
         }));
     }
-    node.lanes.filter_bytes.store(filter_bytes, Ordering::Relaxed);
     unused
 }
 

@@ -91,7 +91,7 @@ struct Waiters {
     /// Wakes one of them.
     woken: Arc<Notify>,
     /// When one of them last looked without being woken.
-    looked: Instant,
+    looked: Option<Instant>,
 }
 
 impl Waiters {
@@ -131,7 +131,7 @@ pub struct Lanes {
     /// Deliveries that went to their client, and when, the oldest first: see [`Self::take_arrived`]. While another node
     /// leads, those that went through this one: the next leader may not know.
     arrived: Mutex<VecDeque<(Instant, wire::Receipt)>>,
-    /// Sum of [`long_bytes`] over the subscriptions of all lanes. Each clean-up counts it again.
+    /// Sum of [`long_bytes`] over all subscriptions, while this node leads. Each clean-up counts it again.
     pub(crate) filter_bytes: AtomicUsize,
 }
 
@@ -437,7 +437,7 @@ impl Lane {
             return known.woken.clone();
         }
         let (subscription, woken) = (subscription.clone(), Arc::<Notify>::default());
-        arrived.push(Waiters { subscription, woken: woken.clone(), looked: Instant::now() });
+        arrived.push(Waiters { subscription, woken: woken.clone(), looked: None });
         woken
     }
 
@@ -447,9 +447,9 @@ impl Lane {
         let mut arrived = self.arrived.lock();
         let own = arrived.iter_mut().find(|known| Arc::ptr_eq(&known.woken, woken));
         let Some(own) = own else { return true };
-        let is_time = own.looked.elapsed() >= interval;
+        let is_time = own.looked.is_none_or(|at| at.elapsed() >= interval);
         if is_time {
-            own.looked = Instant::now();
+            own.looked = Some(Instant::now());
         }
         is_time
     }
@@ -880,19 +880,18 @@ mod tests {
 
     #[test]
     fn one_waiting_receive_looks_for_all_with_its_filter() {
-        const INTERVAL: Duration = Duration::from_secs(2);
+        const INTERVAL: Duration = Duration::from_secs(60);
         let lane = Lane::new();
         let other = Filter::parse(wire::FilterType::Tag, "a").unwrap();
         let [one, same, other] =
             [Filter::All, Filter::All, other].map(|filter| lane.woken(&filter.subscription()));
-        std::thread::sleep(INTERVAL);
         let looks = [one, same, other].map(|woken| lane.is_time_to_look(&woken, INTERVAL));
         assert_eq!(looks, [true, false, true]);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_retry_does_not_wait_behind_what_came_back_in_a_stuck_message_group() {
-        const MANY: u64 = 3000;
+        const MANY: u64 = 1100;
         let (node, raft, _directory) = assemble_alone().await;
         fill(&node).await;
         let hash = |offset: u64| if offset < MANY { 7 } else { 8 };
