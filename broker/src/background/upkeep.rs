@@ -183,10 +183,15 @@ async fn report_messages_out(node: &Node, counted: &mut u64) {
 /// Forgets what has ended. Returns subscriptions that no consumer has used lately: they must go, so that their messages are
 /// not held back forever.
 fn forget_ended(node: &Node, term: u64) -> Vec<wire::Unsubscribe> {
-    let filter_bytes = node.state.find_all(&node.state.consumed(), |state, ids| {
-        Some(state.consumptions.get(ids)?.subscriptions.iter().map(long_bytes).sum::<usize>())
+    let subscribed = node.state.find_all(&node.state.consumed(), |state, ids| {
+        let subscriptions = &state.consumptions.get(ids)?.subscriptions;
+        Some((*ids, subscriptions.len(), subscriptions.iter().map(long_bytes).sum::<usize>()))
     });
-    node.lanes.filter_bytes.store(filter_bytes.into_iter().sum(), Ordering::Relaxed);
+    node.lanes.filter_bytes.store(subscribed.iter().map(|it| it.2).sum(), Ordering::Relaxed);
+    // Also those from before this leadership: they may take all the room that a group has for filters.
+    for (ids, ..) in subscribed.into_iter().filter(|(_, count, _)| *count > 1) {
+        node.lanes.lane(term, ids).note_filters(&node.state, ids);
+    }
     let mut unused = Vec::new();
     for (ids, lane) in node.lanes.used(term) {
         if node.state.read().consumptions.get(&ids).is_none() {
@@ -409,6 +414,25 @@ pub(crate) mod tests {
             node.proposer.propose(&command).await.unwrap();
         }
         term
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn filters_from_before_this_leadership_count_and_expire() {
+        let (node, raft, _directory) = assemble_alone().await;
+        let term = create(&node, 1).await;
+        for tag in ["a", "b"] {
+            let subscription =
+                wire::Subscription { expression: tag.repeat(1000), ..Default::default() };
+            let subscription = Some(subscription);
+            let subscribe =
+                wire::Subscribe { group_id: 1, topic_id: 1, subscription, from_first: false };
+            node.proposer.propose(&Command::Subscribe(subscribe)).await.unwrap();
+        }
+        assert!(forget_ended(&node, term).is_empty());
+        assert_eq!(node.lanes.filter_bytes.load(Ordering::Relaxed), 2000);
+        let unseen = node.lanes.lane(term, (1, 1)).unseen_for(Duration::ZERO, &node.state, (1, 1));
+        assert_eq!(unseen.len(), 2);
+        raft.shutdown().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

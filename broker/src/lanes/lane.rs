@@ -492,6 +492,14 @@ impl Lane {
         filters.filter(|filter| *filter != own).cloned().collect()
     }
 
+    /// Notes the subscriptions of the group, so that they expire although no receive gets as far as choosing.
+    pub(crate) fn note_filters(&self, state: &SharedState, ids: (u32, u32)) {
+        let state = Receivable { state, ids, now_ms: 0, max_attempts: 0, count: 0 };
+        if let Some(cursors) = state.cursors() {
+            self.others(state, &cursors, &Filter::All);
+        }
+    }
+
     /// Somebody receives with this subscription.
     pub(crate) fn seen(&self, subscription: &wire::Subscription) {
         let known = &mut self.filters.lock().known;
