@@ -9,7 +9,6 @@ use raftmq_proto::limits::LABEL_BYTES_MAX;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::record;
 use serde::Deserialize;
-use serde_json::Value;
 use serde_json::json;
 
 use super::admin;
@@ -66,11 +65,11 @@ struct Consumer {
     group_name: String,
     /// The name of a constant, or its number, as in the next two.
     #[serde(default)]
-    consume_type: Value,
+    consume_type: Option<Scalar>,
     #[serde(default)]
-    message_model: Value,
+    message_model: Option<Scalar>,
     #[serde(default)]
-    consume_from_where: Value,
+    consume_from_where: Option<Scalar>,
     #[serde(default)]
     subscription_data_set: Vec<Subscription>,
 }
@@ -83,9 +82,42 @@ struct Subscription {
     sub_string: String,
     /// A number. Clients in C++ send it as text.
     #[serde(default)]
-    sub_version: Value,
+    sub_version: Option<Scalar>,
     #[serde(default)]
     expression_type: Option<String>,
+}
+
+/// A value that some clients send as a number and others as a text. Not any JSON, which can take a hundred times its bytes.
+enum Scalar {
+    Number(i64),
+    Text(String),
+}
+
+impl<'de> Deserialize<'de> for Scalar {
+    // An untagged enum would first copy whatever comes.
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct Visitor;
+        impl serde::de::Visitor<'_> for Visitor {
+            type Value = Scalar;
+
+            fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.write_str("a text or a whole number")
+            }
+
+            fn visit_str<E>(self, text: &str) -> Result<Scalar, E> {
+                Ok(Scalar::Text(text.to_owned()))
+            }
+
+            fn visit_i64<E>(self, number: i64) -> Result<Scalar, E> {
+                Ok(Scalar::Number(number))
+            }
+
+            fn visit_u64<E>(self, number: u64) -> Result<Scalar, E> {
+                Ok(Scalar::Number(number.try_into().unwrap_or(0)))
+            }
+        }
+        deserializer.deserialize_any(Visitor)
+    }
 }
 
 impl Subscription {
@@ -95,15 +127,21 @@ impl Subscription {
 }
 
 /// Whether a client chose the constant with this name. Clients in C++ send its number instead.
-fn is(chosen: &Value, name: &str, number: i64) -> bool {
-    chosen.as_str() == Some(name) || chosen.as_i64() == Some(number)
+fn is(chosen: &Option<Scalar>, name: &str, number: i64) -> bool {
+    match chosen {
+        Some(Scalar::Number(chosen)) => *chosen == number,
+        Some(Scalar::Text(chosen)) => chosen == name,
+        None => false,
+    }
 }
 
 impl Consumer {
     fn into_member(self) -> (String, Member) {
         let filters = self.subscription_data_set.into_iter().map(|subscription| {
-            let version = &subscription.sub_version;
-            let version = version.as_i64().or_else(|| version.as_str()?.parse().ok());
+            let version = subscription.sub_version.as_ref().and_then(|version| match version {
+                Scalar::Number(number) => Some(*number),
+                Scalar::Text(text) => text.parse().ok(),
+            });
             let filter = TopicFilter {
                 is_sql: subscription.is_sql(),
                 expression: subscription.sub_string,

@@ -371,8 +371,7 @@ impl Call for Connected {
         if self.producers {
             return Ok(node.clients.producers(&self.group));
         }
-        let clients = node.clients.of_group(&self.group).into_iter();
-        Ok(clients.map(|(id, client)| (id, client.profile)).collect())
+        Ok(node.clients.consumers(&self.group))
     }
 }
 

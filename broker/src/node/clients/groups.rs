@@ -1,9 +1,11 @@
 //! Members of consumer groups: who they are, how they read, and that they have changed.
 
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::Clients;
+use super::Member;
 use super::Profile;
 use super::Start;
 use super::TopicFilter;
@@ -13,19 +15,34 @@ use super::known::Client;
 const FILTERS_PAUSE: Duration = Duration::from_secs(1);
 
 impl Clients {
+    fn ids_of_group(&self, group: &str) -> Vec<String> {
+        let known = self.known.lock();
+        known.others(group).chain(known.classic(group)).map(|(id, _)| id.clone()).collect()
+    }
+
     /// The clients of a consumer group, by id.
     pub(crate) fn of_group(&self, group: &str) -> Vec<(String, Client)> {
-        let ids = {
-            let known = self.known.lock();
-            let all = known.others(group).chain(known.classic(group));
-            Vec::from_iter(all.map(|(id, _)| id.clone()))
-        };
         // One by one, since everybody waits and they may have said much.
         let client = |id: String| {
             let client = self.known.lock().by_id.peek(&id)?.clone();
             Some((id, client))
         };
-        ids.into_iter().filter_map(client).collect()
+        self.ids_of_group(group).into_iter().filter_map(client).collect()
+    }
+
+    /// The same with what they say about this group only. All subscribe to the same, so only the first has its filters.
+    pub(crate) fn consumers(&self, group: &str) -> Vec<(String, Profile)> {
+        let mut has_filters = false;
+        let copy = |id: String| {
+            let known = self.known.lock();
+            let profile = &known.by_id.peek(&id)?.profile;
+            let member = profile.groups.get(group)?;
+            let filters = if has_filters { BTreeMap::new() } else { member.filters.clone() };
+            has_filters |= !filters.is_empty();
+            let groups = [(group.to_owned(), Member { filters, ..*member })];
+            Some((id, profile.with_groups(groups.into())))
+        };
+        self.ids_of_group(group).into_iter().filter_map(copy).collect()
     }
 
     /// The consumer groups whose classic members subscribe to a topic, as far as this node knows.
@@ -50,7 +67,11 @@ impl Clients {
                 producer_group => known.of_producer_group.get(producer_group).cloned().collect(),
             }
         };
-        ids.into_iter().filter_map(|id| self.profile(&id).map(|profile| (id, profile))).collect()
+        let copy = |id: String| {
+            let profile = self.known.lock().by_id.peek(&id)?.profile.with_groups(BTreeMap::new());
+            Some((id, profile))
+        };
+        ids.into_iter().filter_map(copy).collect()
     }
 
     /// Ids of the living members that divide the queues of a consumer group, in order.
@@ -97,7 +118,7 @@ impl Clients {
 
     /// Resolves when the group reads a topic with another filter than this one, as far as this node knows.
     pub(crate) async fn until_other_filter(&self, group: &str, topic: &str, known: &TopicFilter) {
-        let mut changes = self.filters.subscribe();
+        let mut changes = self.filter_signal(group).subscribe();
         while self.filter(group, topic).is_none_or(|now| now.wants_the_same(known)) {
             tokio::time::sleep(FILTERS_PAUSE).await;
             // An error would mean that this is gone.
@@ -207,6 +228,21 @@ mod tests {
             clients.remove(kinds[first].name());
             assert_eq!(is(), (first == 0, first == 1), "the others have it now");
         }
+    }
+
+    #[test]
+    fn a_list_of_members_has_the_filters_once_and_a_new_member_wakes_no_other_group() {
+        let clients = Clients::new(Arc::default());
+        let [own, other] = ["g", "other"].map(|group| clients.filter_signal(group).subscribe());
+        for id in ["a", "b"] {
+            let mut profile = profile(ClientKind::Classic, &["g"]);
+            let filters = &mut profile.groups.get_mut("g").unwrap().filters;
+            filters.insert("t".to_owned(), TopicFilter::default());
+            clients.introduce(id, profile, Some(2)).unwrap();
+        }
+        let listed = clients.consumers("g").into_iter();
+        assert_eq!(Vec::from_iter(listed.map(|(_, it)| it.groups["g"].filters.len())), [1, 0]);
+        assert!(own.has_changed().unwrap() && !other.has_changed().unwrap());
     }
 
     #[test]

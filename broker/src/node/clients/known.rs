@@ -127,7 +127,10 @@ pub(super) fn published_bytes(id: &str, topic: &str) -> usize {
 /// Bytes of all that is known of a client.
 fn bytes(id: &str, profile: &Profile, publishes: &BTreeSet<String>) -> usize {
     let published = publishes.iter().map(|topic| published_bytes(id, topic));
-    CLIENT_BYTES + profile.bytes() + published.sum::<usize>()
+    // The indexes have each name twice more, with the id.
+    let names = profile.groups.keys().chain(&profile.producer_groups);
+    let indexed = names.map(|name| published_bytes(id, name));
+    CLIENT_BYTES + profile.bytes() + indexed.sum::<usize>() + published.sum::<usize>()
 }
 
 /// Whether the address of `client` may use `more` bytes in addition to those it has.
@@ -332,12 +335,12 @@ impl Known {
     pub(super) fn is_handed_out(&self, group: &str) -> bool {
         let handed = self.others(group).chain(self.each(&self.handed_of_group, group));
         let receiving = handed.filter(|(_, client)| client.receives(group));
-        // Mostly there are none, and many that divide the queues.
-        let Some(handed_ms) = receiving.map(|(_, client)| client.since_ms(group)).min() else {
-            return false;
-        };
-        let mut dividing = self.dividing(group);
-        dividing.all(|(_, client)| handed_ms < client.since_ms(group))
+        // It walks the side that came later, which mostly has few members or none.
+        let mut dividing = self.dividing(group).map(|(_, it)| it.since_ms(group)).peekable();
+        receiving.map(|(_, it)| it.since_ms(group)).any(|handed_ms| {
+            while dividing.next_if(|since_ms| handed_ms < *since_ms).is_some() {}
+            dividing.peek().is_none()
+        })
     }
 
     /// The living classic clients that divide the queues of the group among themselves.

@@ -61,6 +61,8 @@ const GRACE: Duration = Duration::from_secs(30);
 /// How long the word of a node counts that the leader does not hear of. Its clients say within 30 s to others that they
 /// live.
 const SILENT_FOR: Duration = Duration::from_secs(35);
+/// Consumer groups share this many signals that their filters have changed: each wakes all pulls that wait for it.
+const FILTER_SIGNALS: usize = 1024;
 
 /// All clients.
 pub(crate) struct Clients {
@@ -69,8 +71,8 @@ pub(crate) struct Clients {
     started: Instant,
     /// Number of the next stream, and of the next question to producers.
     next: AtomicU64,
-    /// Changes when a classic member says that it reads something else.
-    filters: watch::Sender<()>,
+    /// See [`Self::filter_signal`].
+    filters: Vec<watch::Sender<()>>,
     /// Consumer groups whose members have changed, and were not told.
     changed: watch::Sender<BTreeSet<String>>,
     introductions: watch::Sender<Introductions>,
@@ -103,11 +105,16 @@ impl Clients {
             memory,
             started,
             next,
-            filters: watch::Sender::default(),
+            filters: (0..FILTER_SIGNALS).map(|_| watch::Sender::default()).collect(),
             changed,
             introductions,
             asked: Mutex::default(),
         }
+    }
+
+    /// Changes when a classic member of this group says that it reads something else.
+    fn filter_signal(&self, group: &str) -> &watch::Sender<()> {
+        &self.filters[xxhash_rust::xxh3::xxh3_64(group.as_bytes()) as usize % FILTER_SIGNALS]
     }
 
     /// Notes what a client says that it is, here or to another node. Returns the consumer groups whose members or
@@ -185,6 +192,12 @@ impl Clients {
                 member.since_ms = member.since_ms.min(known.since_ms);
             }
         }
+        // Each of its connections has another port. Bytes are counted by host.
+        if let Some(client) = known.by_id.peek_mut(id)
+            && host(&client.profile.address) == host(&profile.address)
+        {
+            client.profile.address.clone_from(&profile.address);
+        }
         if let Some(client) = known.by_id.get_mut(id)
             && client.profile == profile
         {
@@ -216,8 +229,8 @@ impl Clients {
         let changed =
             old.keys().chain(new.keys()).filter(|group| old.get(*group) != new.get(*group));
         let changed: BTreeSet<String> = changed.cloned().collect();
-        if profile.kind == ClientKind::Classic && !changed.is_empty() {
-            self.filters.send_replace(());
+        if profile.kind == ClientKind::Classic {
+            changed.iter().for_each(|group| self.filter_signal(group).send_replace(()));
         }
         let mut client = match before {
             Some(before) => Client { profile, seen: Instant::now(), ..before },
@@ -601,7 +614,7 @@ mod tests {
         let come = |id: &str, address: &str| {
             let address = address.to_owned();
             let mut profile = Profile { address, ..profile(ClientKind::Classic, &["g"]) };
-            profile.producer_groups.insert("x".repeat(PROFILE_BYTES_MAX * 2 / 5));
+            profile.producer_groups.insert("x".repeat(PROFILE_BYTES_MAX * 2 / 15));
             let is_taken = clients.introduce(id, profile, None).is_ok();
             clients.stream_opened(id, stream.clone());
             is_taken

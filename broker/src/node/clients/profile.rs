@@ -70,6 +70,19 @@ pub(crate) struct Profile {
 }
 
 impl Profile {
+    /// A copy with other consumer groups: its own may have thousands of topics.
+    pub(super) fn with_groups(&self, groups: BTreeMap<String, Member>) -> Self {
+        Self {
+            language: self.language.clone(),
+            address: self.address.clone(),
+            release: self.release.clone(),
+            groups,
+            producer_groups: self.producer_groups.clone(),
+            user: self.user.clone(),
+            ..*self
+        }
+    }
+
     pub(super) fn bytes(&self) -> usize {
         let groups = self.groups.iter().map(|(name, member)| name.len() + member.bytes());
         let producers = self.producer_groups.iter().map(|name| name.len() + 32);

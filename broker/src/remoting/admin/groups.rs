@@ -307,9 +307,12 @@ pub(super) async fn all_progress(
 
 /// None for a group that does not exist: the tools ask the brokers of all clusters, and give up at the first that refuses.
 fn rows(node: &Node, asked: &Asked, group: &str, only: &str) -> Vec<Row> {
-    node.state.find_all(&node.consumed(group).unwrap_or_default(), |state, ids| {
+    let consumed = match only {
+        "" => node.consumed(group).unwrap_or_default(),
+        topic => Vec::from_iter(node.group_id(group).ok().zip(node.topic_id(topic).ok())),
+    };
+    node.state.find_all(&consumed, |state, ids| {
         let known = state.consumptions.get(ids).zip(state.topics.get(&ids.1));
-        let known = known.filter(|(_, topic)| only.is_empty() || only == topic.record.name);
         let Some((consumption, topic)) = known else { return Vec::new() };
         let row = |(queue_id, queue): (u32, Queue)| Row {
             topic_id: ids.1,
