@@ -169,6 +169,8 @@ async fn a_topic_moves_with_its_groups_and_back() -> anyhow::Result<()> {
     before.consumer("reader", "readers", "orders", json!({})).await?;
     before.until_events("reader", CONSUMED).await?;
     before.ask("stop", "reader", json!({})).await?;
+    let retries = ["updateSubGroup", "-c", "DefaultCluster", "-g", "readers", "-r", "5"];
+    before.ask("mqadmin", "mqadmin", json!({ "args": retries })).await?;
     // RocketMQ keeps the offsets of a group that is deleted.
     for command in [
         "updateSubGroup -c DefaultCluster -g gone",
@@ -194,6 +196,14 @@ async fn a_topic_moves_with_its_groups_and_back() -> anyhow::Result<()> {
     killed.wait()?;
     let report = migrated(&old.name_server, &new.endpoint(), "orders").await?;
     ensure!(report.contains("0 left, offsets of 1 groups"), "{report}");
+    let mut list = Command::new(paths::binary()?);
+    list.args(["group", "list", "--output=json", "--admin", &new.admin_addresses().join(",")]);
+    until("the group with its 5 retries", COPY_LIMIT, async || {
+        let listed = String::from_utf8(list.output()?.stdout)?;
+        ensure!(listed.contains(r#""max_attempts":6,"#), "{listed}");
+        Ok(())
+    })
+    .await?;
     let stored = new.stored("orders").await?;
     let ids: BTreeSet<_> = stored.iter().map(|message| &message.id).collect();
     ensure!(

@@ -175,3 +175,30 @@ pub(crate) async fn own_topic(node: &Node, name: &str) -> Result<u32, Failure> {
         other => panic!("the creation of a topic was answered with {other:?}"),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::GiveBack;
+
+    #[test]
+    fn a_message_that_is_given_back_waits_as_the_delay_levels_say() {
+        let seconds = |delay_level: i32, tried: u32| {
+            let call = GiveBack {
+                group: "g".to_owned(),
+                topic: "t".to_owned(),
+                queue_id: 0,
+                offset: 0,
+                delay_level,
+                retries_max: None,
+            };
+            call.delay(tried).map(|delay| delay.as_secs())
+        };
+        let minutes = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 20, 30, 60, 120, 120];
+        for (tried, wanted) in (0..).zip([10, 30].into_iter().chain(minutes.map(|it| it * 60))) {
+            assert_eq!(seconds(0, tried), Some(wanted), "after {tried} retries");
+        }
+        // The client names a level. Below 0 it wants a dead letter.
+        let named = [1, 5, 18, 19, -1].map(|level| seconds(level, 7));
+        assert_eq!(named, [Some(1), Some(60), Some(7200), Some(7200), None]);
+    }
+}

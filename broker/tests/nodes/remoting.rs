@@ -13,6 +13,7 @@ use raftmq_proto::remoting::read_frame;
 use raftmq_proto::remoting::record::Batched;
 use raftmq_proto::remoting::record::Record;
 use raftmq_proto::remoting::record::encode_batch;
+use raftmq_proto::v2;
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -50,6 +51,19 @@ impl Client {
             if next.is_response() {
                 return next;
             }
+        }
+    }
+
+    /// Asks again while there is no leader, or it is slow. Any other refusal fails the test.
+    async fn until_done(&mut self, code: i32, fields: &[(&str, String)], body: &str) -> Frame {
+        let started = Instant::now();
+        loop {
+            let answer = self.ask(code, fields, body).await;
+            if answer.code == codes::SUCCESS {
+                return answer;
+            }
+            assert_eq!(answer.code, codes::SERVICE_NOT_AVAILABLE, "{answer:?}");
+            assert!(started.elapsed() < PATIENCE, "{answer:?}");
         }
     }
 
@@ -574,6 +588,25 @@ async fn processes_with_one_client_id_stay_members_of_their_own_groups() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_joins_a_group_of_grpc_consumers_is_told_why_it_gets_no_queues() {
+    let (cluster, mut late) = start().await;
+    let heartbeat = v2::HeartbeatRequest {
+        group: Some(cluster::resource("g")),
+        client_type: v2::ClientType::SimpleConsumer.into(),
+    };
+    let mut first = cluster.client(0).await;
+    let answer = first.heartbeat(cluster::request(heartbeat, PATIENCE)).await.unwrap();
+    assert_eq!(cluster::code(&answer.into_inner().status), v2::Code::Ok);
+    // Who came first is told by the millisecond.
+    tokio::time::sleep(Duration::from_millis(5)).await;
+    late.heartbeat("late", "*", 1).await;
+    let group = [("consumerGroup", "g".to_owned())];
+    let refused = late.ask(codes::GET_CONSUMER_LIST_BY_GROUP, &group, "").await;
+    assert_ne!(refused.code, codes::SUCCESS, "{refused:?}");
+    assert!(refused.remark.contains("give the others a group of their own"), "{refused:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_client_ends_no_consumer_of_another() {
     let (cluster, mut client) = start().await;
     client.heartbeat("c", "*", 1).await;
@@ -866,6 +899,27 @@ async fn a_lock_survives_the_leader() {
     cluster.stop_node(leader).await;
     let got = [gets_lock("b").await, gets_lock("a").await];
     assert!(got == [false, true] || since.elapsed() > RELIED_ON, "b and a got {got:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connection_to_a_follower_survives_the_leader() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.create("t", "g").await;
+    cluster.agree().await;
+    let leader = cluster.leader().await;
+    let mut client = Client(TcpStream::connect(cluster.address((leader + 1) % 3)).await.unwrap());
+    let send = [("topic", "t".into()), ("queueId", "0".into())];
+    let queue: [(&str, String); 3] =
+        [("topic", "t".into()), ("consumerGroup", "g".into()), ("queueId", "0".into())];
+    let commit = [&queue[..], &[("commitOffset", "1".to_owned())]].concat();
+    client.until_done(codes::SEND_MESSAGE, &send, "before").await;
+    client.until_done(codes::UPDATE_CONSUMER_OFFSET, &commit, "").await;
+
+    // Without handing over.
+    cluster.nodes[leader].take().unwrap().stop().await;
+    client.until_done(codes::SEND_MESSAGE, &send, "after").await;
+    let resumes = client.until_done(codes::QUERY_CONSUMER_OFFSET, &queue, "").await;
+    assert_eq!(resumes.text("offset"), "1", "{resumes:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -27,6 +27,7 @@ use raftmq_proto::Codec;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::codes::GET_BROKER_CLUSTER_INFO;
 use raftmq_proto::remoting::codes::SEND_MESSAGE;
+use raftmq_proto::remoting::codes::SERVICE_NOT_AVAILABLE;
 use raftmq_proto::remoting::codes::SUCCESS;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::HeartbeatRequest;
@@ -308,6 +309,30 @@ async fn every_call_at_a_name_server_gets_to_a_broker() {
         };
         assert_eq!(status.code(), expected, "{call}: {}", status.message);
     }
+}
+
+#[test]
+fn dev_serves_both_protocols() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_dev, port) = start_dev(dir.path(), &[]);
+    let (admin, client) = commands_of(port);
+    admin("topic create demo --queues 1").json();
+    let send = Frame::request(SEND_MESSAGE).with("topic", "demo").with("queueId", 0);
+    let send = send.with("properties", "TAGS\u{1}greeting\u{2}").with_body("hello");
+    // The `remoting_listen` of its node.
+    let classic = TcpStream::connect(("127.0.0.1", port + 110)).unwrap();
+    let started = Instant::now();
+    loop {
+        let sent = ask(&classic, &send);
+        if sent.code == SUCCESS {
+            break;
+        }
+        let is_late = sent.code == SERVICE_NOT_AVAILABLE;
+        assert!(is_late && started.elapsed() < cluster::PATIENCE, "{sent:?}");
+    }
+    let received = retry(|| client("message receive demo --group readers")).json();
+    assert_eq!(received["body"], "hello", "{received}");
+    assert_eq!(received["tag"], "greeting", "{received}");
 }
 
 #[test]
@@ -746,14 +771,8 @@ fn thousands_of_silent_connections_disturb_no_classic_client() {
 
     let connect = |port: u16| TcpStream::connect((host.as_str(), port)).unwrap();
     let send = Frame::request(SEND_MESSAGE).with("topic", "t").with("queueId", 0).with_body("b");
-    let send_over = |mut client: &TcpStream| {
-        client.set_read_timeout(Some(cluster::PATIENCE)).unwrap();
-        client.write_all(&send.encode()).unwrap();
-        let mut length = [0; 4];
-        client.read_exact(&mut length).unwrap();
-        let mut answer = vec![0_u8; u32::from_be_bytes(length) as usize];
-        client.read_exact(&mut answer).unwrap();
-        let answer = Frame::decode(answer.into()).unwrap();
+    let send_over = |client: &TcpStream| {
+        let answer = ask(client, &send);
         assert_eq!(answer.code, SUCCESS, "{}", answer.remark);
     };
     let early = connect(port);
@@ -906,6 +925,17 @@ async fn a_start_after_a_crash_does_not_hold_in_memory_what_was_written() {
         after_crash < after_stop + MESSAGES * BODY_BYTES / 2,
         "{after_crash} bytes after a crash, {after_stop} after a clean stop"
     );
+}
+
+/// As a classic client.
+fn ask(mut client: &TcpStream, request: &Frame) -> Frame {
+    client.set_read_timeout(Some(cluster::PATIENCE)).unwrap();
+    client.write_all(&request.encode()).unwrap();
+    let mut length = [0; 4];
+    client.read_exact(&mut length).unwrap();
+    let mut answer = vec![0_u8; u32::from_be_bytes(length) as usize];
+    client.read_exact(&mut answer).unwrap();
+    Frame::decode(answer.into()).unwrap()
 }
 
 fn words(line: &str) -> Vec<&str> {

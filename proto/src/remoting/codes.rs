@@ -250,8 +250,9 @@ mod tests {
 
     #[test]
     fn what_is_not_served_is_refused_with_the_command_that_does_the_same() {
-        // getConsumerStatus, wipeWritePerm, cloneGroupOffset, rocksDBConfigToJson, updateStaticTopic
-        for code in [223, 205, 314, 355, 513] {
+        // getConsumerStatus, wipeWritePerm, cloneGroupOffset, rocksDBConfigToJson, updateStaticTopic; then one of
+        // RocketMQ's replication and one of its controller
+        for code in [223, 205, 314, 355, 513, 907, 1002] {
             assert!(not_served(code).contains("raftmq "), "{}", not_served(code));
         }
         // topicList -n BROKER, brokerStatus -b NAME_SERVER
