@@ -58,6 +58,11 @@ pub(crate) trait Call: Serialize + DeserializeOwned + Send + Sync + 'static {
         Ok(())
     }
 
+    /// Memory that it takes beside the bytes of its request, where that can be much.
+    fn decoded_bytes(&self) -> usize {
+        0
+    }
+
     /// Whether clients make very many such calls, and this one has a small answer if it is small. It then shares one stream
     /// to the leader with the others.
     fn shares_stream(&self) -> bool {

@@ -142,6 +142,10 @@ impl Call for Pull {
         Subject::of(&self.topic, &self.group)
     }
 
+    fn decoded_bytes(&self) -> usize {
+        self.filter.bytes()
+    }
+
     fn nothing(&self) -> Option<Pulled> {
         let offset = self.offset.max(0) as u64;
         Some(Pulled {

@@ -117,6 +117,10 @@ impl Call for Receive {
         Subject::of(&self.topic, &self.group)
     }
 
+    fn decoded_bytes(&self) -> usize {
+        self.filter.bytes()
+    }
+
     fn nothing(&self) -> Option<Vec<Delivered>> {
         Some(Vec::new())
     }

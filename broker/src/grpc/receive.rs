@@ -20,6 +20,7 @@ use crate::consume::Pull;
 use crate::consume::Pulled;
 use crate::consume::Receive;
 use crate::lanes::Filter;
+use crate::log::Record;
 use crate::state::RENEWAL_MS;
 use crate::state::command::message_group_hash;
 
@@ -163,7 +164,7 @@ pub(super) fn received(
         }
         Ok((messages, invisible)) => (codes::ok(), messages, invisible),
     };
-    let messages = messages.into_iter();
+    let messages = Record::decode_lazily(messages, |one| &mut one.placed.message);
     let messages = messages
         .map(move |one| Content::Message(message::delivered(one, &topic, invisible).into()));
     let time = Content::DeliveryTimestamp(std::time::SystemTime::now().into());
@@ -181,7 +182,7 @@ pub(super) fn pulled(
         Ok(pulled) => (codes::ok(), pulled.messages, Some(pulled.next_offset as i64)),
         Err(refusal) => (codes::status(&refusal), Vec::new(), None),
     };
-    let messages = messages.into_iter();
+    let messages = Record::decode_lazily(messages, |one| &mut one.message);
     let messages = messages.map(move |one| PullContent::Message(message::placed(one, &topic)));
     let next_offset = next_offset.map(PullContent::NextOffset);
     let parts = iter::once(PullContent::Status(status)).chain(messages).chain(next_offset);

@@ -14,6 +14,9 @@ use serde::de::Error;
 
 /// From this size on, a record is made so that its body is in memory once.
 const LARGE_BYTES: usize = 64 << 10;
+/// Keys and properties of an ordinary message, and the memory that each takes when it is decoded, however short it is.
+const ENTRIES_USUAL: usize = 16;
+const ENTRY_BYTES: usize = 112;
 
 /// A message and its encoding: encoded once, by the node that the producer called, and passed on as it is.
 #[derive(Clone, Debug, PartialEq)]
@@ -43,6 +46,31 @@ impl Record {
         &self.bytes
     }
 
+    /// Memory that unusually many keys and properties take.
+    pub(crate) fn decoded_bytes(&self) -> usize {
+        (self.keys.len() + self.properties.len()).saturating_sub(ENTRIES_USUAL) * ENTRY_BYTES
+    }
+
+    /// Returns `all` one by one. Until then, those with [`Self::decoded_bytes`] keep only their encoding.
+    pub(crate) fn decode_lazily<T>(
+        mut all: Vec<T>,
+        record: fn(&mut T) -> &mut Self,
+    ) -> impl Iterator<Item = T> {
+        let clear = |one: &mut T| {
+            let record = record(one);
+            (record.decoded_bytes() > 0).then(|| std::mem::take(&mut record.message)).is_some()
+        };
+        let cleared = Vec::from_iter(all.iter_mut().map(clear));
+        all.into_iter().zip(cleared).map(move |(mut one, is_cleared)| {
+            let record = record(&mut one);
+            if is_cleared {
+                // These bytes are the encoding of a message.
+                record.message = wire::Message::decode(record.bytes.clone()).unwrap_or_default();
+            }
+            one
+        })
+    }
+
     pub(crate) fn into_message(self) -> wire::Message {
         self.message
     }
@@ -65,5 +93,18 @@ impl Serialize for Record {
 impl<'de> Deserialize<'de> for Record {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         Self::decode(Bytes::deserialize(deserializer)?).map_err(D::Error::custom)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_that_are_decoded_lazily_are_the_same() {
+        let all = [0, 1000].map(|count| {
+            Record::new(wire::Message { keys: vec!["k".to_owned(); count], ..Default::default() })
+        });
+        assert!(Record::decode_lazily(all.to_vec(), |record| record).eq(all));
     }
 }

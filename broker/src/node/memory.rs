@@ -28,6 +28,8 @@ const CONNECTION_REQUEST_BYTES_MAX: usize = 64 << 20;
 const SMALL_REQUEST_BYTES_MAX: usize = 64 << 20;
 /// What a message that is to be stored takes beside its bytes.
 pub(crate) const MESSAGE_BYTES: usize = 1 << 10;
+/// What a decoded request may take without being counted: each call takes more.
+const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
 /// Bytes of all answers that were not sent completely. Each may be up to 7 MiB larger.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 /// The same for one client.
@@ -79,6 +81,22 @@ impl Memory {
     /// A request that arrives over `connection`.
     pub(crate) fn request(&self, connection: Option<SocketAddr>) -> HeldRequest {
         self.requests.begin(connection)
+    }
+
+    /// Counts what a request of the client at `address` takes beside its bytes, while the result is held.
+    ///
+    /// # Errors
+    /// There is no room for that.
+    pub(crate) fn hold_decoded(
+        &self,
+        address: &str,
+        bytes: usize,
+    ) -> Result<Option<HeldRequest>, Refusal> {
+        if bytes <= UNCOUNTED_BYTES_MAX {
+            return Ok(None);
+        }
+        let held = self.request(address.parse().ok());
+        if held.add(bytes) { Ok(Some(held)) } else { Err(too_many_bytes()) }
     }
 
     /// An answer that will be made, to a client at `address`, `host:port`.

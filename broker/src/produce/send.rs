@@ -97,6 +97,10 @@ impl Call for SendMessages {
         true
     }
 
+    fn decoded_bytes(&self) -> usize {
+        self.messages.iter().map(Record::decoded_bytes).sum()
+    }
+
     fn subject(&self) -> Subject<'_> {
         Subject::topic(&self.topic)
     }

@@ -112,6 +112,8 @@ pub(super) async fn pull(
         };
     }
     let said = group_filter(session, &caller, request, flags).await?;
+    let said_bytes = said.as_ref().map_or(0, |said| said.expression.len());
+    let _held = session.service.node.memory.hold_decoded(&caller.address, said_bytes)?;
     let pull = Pull {
         filter: match &said {
             Some(said) => parse(said.is_sql, &said.expression).await?,

@@ -100,6 +100,7 @@ impl Service {
         self.node.allow(&caller.access, call.subject())?;
         check_names(call.subject())?;
         call.check(&self.node)?;
+        let _held = self.node.memory.hold_decoded(&caller.address, call.decoded_bytes())?;
         let Some(nothing) = call.nothing() else {
             let _place = self.place(false)?;
             return self.until_answered(caller, call).await;
@@ -367,6 +368,29 @@ mod tests {
             tokio::join!(service.call(&caller, &receive), service.call(&caller, &pull));
         assert!(received.unwrap().is_empty());
         assert_eq!(pulled.unwrap().next_offset, 7);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn what_a_call_takes_when_it_is_decoded_is_counted() {
+        use raftmq_proto::raftmq as wire;
+
+        use crate::log::Record;
+        use crate::produce::SendMessages;
+        let (node, raft, _directory) = assemble_alone().await;
+        let (caller, service) = (Caller::for_test(&node), Service::new(node.clone()));
+        let others = node.memory.request(None);
+        others.add(64 << 20);
+        let tags = Vec::from_iter((0..2500).map(|tag| tag.to_string()));
+        let filter = Filter::parse(wire::FilterType::Tag, &tags.join("||")).unwrap();
+        let pull = Pull { filter, ..Pull::for_test(0, Duration::ZERO) };
+        let (topic, message_id) = ("t".to_owned(), "id".to_owned());
+        let message =
+            wire::Message { topic, message_id, keys: tags, body: "x".into(), ..Default::default() };
+        let send = SendMessages::new("t".to_owned(), vec![Record::new(message)], Some(0));
+        let no_room = Some(Refusal::OverLimit(Limit::RequestBytes));
+        assert_eq!(service.call(&caller, &pull).await.err(), no_room);
+        assert_eq!(service.call(&caller, &send).await.err(), no_room);
         raft.shutdown().await;
     }
 

@@ -132,6 +132,14 @@ impl Filter {
         if let Self::Sql(condition) = self { condition.source().len() } else { 0 }
     }
 
+    /// Bytes of memory that it takes.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Self::Tags(wanted) => wanted.text.len() + size_of_val(&wanted.tags[..]),
+            _ => self.condition_bytes(),
+        }
+    }
+
     /// Tells filters apart; 0 for the one that wants everything.
     pub fn hash(&self) -> u64 {
         if *self == Self::All {
