@@ -406,9 +406,7 @@ pub(super) async fn reply(
     request: &Frame,
 ) -> Result<Frame, Refused> {
     let header = Header::of(request);
-    let properties = header.text("properties", "i").to_owned();
-    let sent = Batched { flag: 0, body: request.body.clone(), properties };
-    let reply = from_client(session, &header, sent, 0, false);
+    let reply = from_client(session, &header, header.message(), 0, false);
     // Answers do not go through `Service::call`, which would check this.
     session.service.node.allow(&caller.access, Subject::topic(&reply.topic))?;
     compression::check(std::slice::from_ref(&reply), caller.deadline).await?;

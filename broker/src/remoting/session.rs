@@ -10,7 +10,6 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
-use futures::future::join_all;
 use raftmq_env::sync::Mutex;
 use raftmq_listener::ARRIVAL_MAX;
 use raftmq_listener::Connection;
@@ -145,13 +144,16 @@ struct Answer {
     held: Arc<HeldAnswer>,
 }
 
+/// What a request takes until it is answered: a place among those of its connection, and memory.
+type Held = (OwnedSemaphorePermit, HeldRequest);
+
 /// Single sends that have arrived together, and can share one call to the leader: a call costs more than a small message.
 /// They start as soon as no further request can be read without waiting, or when this is dropped.
 struct ReadySends<'a> {
     session: &'a Arc<Session>,
     answers: &'a mpsc::Sender<Answer>,
     requests: Vec<Frame>,
-    held: Vec<(OwnedSemaphorePermit, HeldRequest)>,
+    held: Vec<Held>,
     bytes: usize,
 }
 
@@ -160,7 +162,7 @@ impl<'a> ReadySends<'a> {
         Self { session, answers, requests: Vec::new(), held: Vec::new(), bytes: 0 }
     }
 
-    fn add(&mut self, request: Frame, held: (OwnedSemaphorePermit, HeldRequest)) {
+    fn add(&mut self, request: Frame, held: Held) {
         let bytes = request.body.len() + request.fields.bytes() + MESSAGE_OVERHEAD_BYTES;
         // The call stays a small one, which waits behind no large one.
         let fits = self.bytes + bytes <= STREAMED_BYTES_MAX;
@@ -173,18 +175,23 @@ impl<'a> ReadySends<'a> {
     }
 
     fn start(&mut self) {
-        if self.requests.is_empty() {
-            return;
-        }
-        let (session, answers) = (self.session.clone(), self.answers.clone());
         let (requests, held) = (std::mem::take(&mut self.requests), std::mem::take(&mut self.held));
         self.bytes = 0;
+        let Some(first) = requests.first() else { return };
+        let can_merge = requests.len() > 1 && produce::can_merge(self.session, first);
+        let (session, answers) = (self.session.clone(), self.answers.clone());
+        let deadline = Instant::now() + ANSWER_WITHIN;
+        if !can_merge {
+            return session.start_each(requests, held, deadline, &answers);
+        }
         tokio::spawn(async move {
-            for answer in session.answer_sends(requests).await.into_iter().flatten() {
+            let Some(merged) = session.answer_merged(&requests).await else {
+                return session.start_each(requests, held, deadline, &answers);
+            };
+            for answer in merged.into_iter().flatten() {
                 // An error means that the client has gone.
                 let _ = answers.send(answer).await;
             }
-            drop(held);
         });
     }
 }
@@ -363,15 +370,40 @@ impl Session {
                 ready.add(frame, (place, held));
                 continue;
             }
-            let (session, answers) = (self.clone(), answers.clone());
-            let turn = turns.next(&frame);
-            tokio::spawn(async move {
-                if let Some(answer) = session.answer(frame, turn).await {
-                    // An error means that the client has gone.
-                    let _ = answers.send(answer).await;
-                }
-                drop((place, held));
-            });
+            let (turn, deadline) = (turns.next(&frame), Instant::now() + answer_within(frame.code));
+            self.start(frame, turn, (place, held), deadline, &answers);
+        }
+    }
+
+    /// Answers a request in a task of its own.
+    fn start(
+        self: &Arc<Self>,
+        request: Frame,
+        turn: Turn,
+        held: Held,
+        deadline: Instant,
+        answers: &mpsc::Sender<Answer>,
+    ) {
+        let (session, answers) = (self.clone(), answers.clone());
+        tokio::spawn(async move {
+            if let Some(answer) = session.answer(request, turn, deadline).await {
+                // An error means that the client has gone.
+                let _ = answers.send(answer).await;
+            }
+            drop(held);
+        });
+    }
+
+    /// The same for sends that do not share a call.
+    fn start_each(
+        self: &Arc<Self>,
+        sends: Vec<Frame>,
+        held: Vec<Held>,
+        deadline: Instant,
+        answers: &mpsc::Sender<Answer>,
+    ) {
+        for (send, held) in sends.into_iter().zip(held) {
+            self.start(send, Turn::default(), held, deadline, answers);
         }
     }
 
@@ -418,9 +450,9 @@ impl Session {
     }
 
     /// `None`: the client gets no answer.
-    async fn answer(&self, request: Frame, mut turn: Turn) -> Option<Answer> {
+    async fn answer(&self, request: Frame, mut turn: Turn, deadline: Instant) -> Option<Answer> {
         let started = std::time::Instant::now();
-        let mut caller = self.caller(answer_within(request.code));
+        let mut caller = Caller { deadline, ..self.caller(ANSWER_WITHIN) };
         turn.come().await;
         let mut answered = match self.prepare(&mut caller, &request).await {
             Ok(()) => self.carry_out(&caller, &request).await,
@@ -438,17 +470,7 @@ impl Session {
         Self::respond(&request, answered, caller.answer, started)
     }
 
-    /// Answers single sends that are alike: with one call if that succeeds, else with one for each.
-    async fn answer_sends(&self, requests: Vec<Frame>) -> Vec<Option<Answer>> {
-        if requests.len() > 1
-            && produce::can_merge(self, &requests[0])
-            && let Some(answers) = self.answer_merged(&requests).await
-        {
-            return answers;
-        }
-        join_all(requests.into_iter().map(|request| self.answer(request, Turn::default()))).await
-    }
-
+    /// Answers single sends that are alike with one call. `None`: each needs a call of its own.
     async fn answer_merged(&self, requests: &[Frame]) -> Option<Vec<Option<Answer>>> {
         let started = std::time::Instant::now();
         let mut caller = self.caller(ANSWER_WITHIN);
@@ -848,7 +870,9 @@ mod tests {
         for (language, is_answered) in [("JAVA", true), ("GO", false)] {
             let mut request = Frame::request(codes::CONSUMER_SEND_MSG_BACK).with("group", "g");
             request.language = language.to_owned();
-            let answer = session(&node).answer(request, Turn::default()).await;
+            let answer = session(&node)
+                .answer(request, Turn::default(), Instant::now() + ANSWER_WITHIN)
+                .await;
             assert_eq!(answer.is_some(), is_answered, "{language}");
         }
         raft.shutdown().await;
@@ -907,11 +931,15 @@ mod tests {
         let sent = Batched { flag: 0, body: "x".into(), properties: String::new() };
         let batch = Frame::request(codes::SEND_BATCH_MESSAGE).with("b", "t");
         let batch = batch.with_body(encode_batch(&vec![sent; 200]));
-        let unread = session.answer(batch.clone(), Turn::default()).await.unwrap();
+        let unread = session
+            .answer(batch.clone(), Turn::default(), Instant::now() + ANSWER_WITHIN)
+            .await
+            .unwrap();
         assert_eq!(unread.frame.code, codes::SUCCESS, "{}", unread.frame.remark);
         assert!(node.memory.answer_bytes() > 200 * 32);
         unread.held.hold(32 << 20);
-        let refused = session.answer(batch, Turn::default()).await.unwrap();
+        let refused =
+            session.answer(batch, Turn::default(), Instant::now() + ANSWER_WITHIN).await.unwrap();
         assert_eq!(refused.frame.code, codes::SERVICE_NOT_AVAILABLE);
         raft.shutdown().await;
     }
@@ -930,7 +958,7 @@ mod tests {
         let ask = async || {
             let request = Frame::request(codes::GET_CONSUMER_LIST_BY_GROUP);
             let request = request.with("consumerGroup", "g");
-            session.answer(request, Turn::default()).await.unwrap()
+            session.answer(request, Turn::default(), Instant::now() + ANSWER_WITHIN).await.unwrap()
         };
         let unread = ask().await;
         assert_eq!(unread.frame.code, codes::SUCCESS, "{}", unread.frame.remark);
