@@ -113,6 +113,23 @@ struct Filters {
     changed_at: Option<u64>,
 }
 
+impl Filters {
+    /// Catches up with the group's subscriptions, which last changed at `changed_at`.
+    fn update(&mut self, changed_at: u64, subscriptions: impl FnOnce() -> Vec<wire::Subscription>) {
+        if self.changed_at.replace(changed_at) == Some(changed_at) {
+            return;
+        }
+        let subscriptions = subscriptions();
+        self.known.retain(|known| subscriptions.contains(&known.subscription));
+        for subscription in subscriptions {
+            if !self.known.iter().any(|known| known.subscription == subscription) {
+                let filter = Filter::of_subscription(&subscription);
+                self.known.push(Known { subscription, filter, seen: Instant::now() });
+            }
+        }
+    }
+}
+
 /// A subscription of the group.
 struct Known {
     subscription: wire::Subscription,
@@ -477,27 +494,23 @@ impl Lane {
         if cursors.subscription_count <= 1 {
             return Vec::new();
         }
-        let Filters { known, changed_at } = &mut *self.filters.lock();
-        if changed_at.replace(cursors.subscriptions_at) != Some(cursors.subscriptions_at) {
-            let subscriptions = state.subscriptions();
-            known.retain(|known| subscriptions.contains(&known.subscription));
-            for subscription in subscriptions {
-                if !known.iter().any(|known| known.subscription == subscription) {
-                    let filter = Filter::of_subscription(&subscription);
-                    known.push(Known { subscription, filter, seen: Instant::now() });
-                }
-            }
-        }
-        let filters = known.iter().filter_map(|known| known.filter.as_ref());
+        let mut filters = self.filters.lock();
+        filters.update(cursors.subscriptions_at, || state.subscriptions());
+        let filters = filters.known.iter().filter_map(|known| known.filter.as_ref());
         filters.filter(|filter| *filter != own).cloned().collect()
     }
 
     /// Notes the subscriptions of the group, so that they expire although no receive gets as far as choosing.
     pub(crate) fn note_filters(&self, state: &SharedState, ids: (u32, u32)) {
-        let state = Receivable { state, ids, now_ms: 0, max_attempts: 0, count: 0 };
-        if let Some(cursors) = state.cursors() {
-            self.others(state, &cursors, &Filter::All);
-        }
+        let mut filters = self.filters.lock();
+        let Some(changed_at) = state.read().consumptions.get(&ids).map(|it| it.subscriptions_at)
+        else {
+            return;
+        };
+        filters.update(changed_at, || {
+            let state = state.read();
+            state.consumptions.get(&ids).map_or_else(Vec::new, |it| it.subscriptions.clone())
+        });
     }
 
     /// Somebody receives with this subscription.
