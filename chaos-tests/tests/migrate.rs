@@ -107,7 +107,7 @@ async fn failed_messages_move(
     Ok(())
 }
 
-/// Waits until a copy has reported `count` times that it has copied so many messages, and that none is left.
+/// Waits until `migrate` has printed `count` reports with `copied` messages and no lag.
 async fn until_reported(copy: &Process, copied: usize, count: usize) -> anyhow::Result<()> {
     let report = format!(": {copied} copied, 0 left");
     until("a report", COPY_LIMIT, async || {

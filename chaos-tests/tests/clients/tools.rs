@@ -118,6 +118,9 @@ pub async fn mqadmin_shows_and_changes(stage: &Stage<'_>) -> anyhow::Result<()> 
     ensure!((0..SENT).all(twice), "{bodies:?}");
     driver.ask("stop", &consumer, json!({})).await?;
 
+    mqadmin_shows_settings(stage, &topic, &group).await?;
+    mqadmin_moves_offsets(stage, &topic, &group).await?;
+
     stage.mqadmin(&["deleteTopic", "-c", "DefaultCluster", "-t", &topic]).await?;
     until("the topic is gone", EVENT_LIMIT, async || {
         let topics = stage.mqadmin(&["topicList"]).await?;
@@ -130,5 +133,46 @@ pub async fn mqadmin_shows_and_changes(stage: &Stage<'_>) -> anyhow::Result<()> 
     ensure!(stage.cluster.inventory().await?.contains(&line), "the group went with the topic");
     let deleted = stage.mqadmin(&["deleteSubGroup", "-c", "DefaultCluster", "-g", &group]).await?;
     ensure!(!stage.cluster.inventory().await?.contains(&line), "the group is left: {deleted}");
+    Ok(())
+}
+
+/// The topic has two queues at each broker, and the group five retries.
+async fn mqadmin_shows_settings(stage: &Stage<'_>, topic: &str, group: &str) -> anyhow::Result<()> {
+    let route = stage.mqadmin(&["topicRoute", "-t", topic]).await?;
+    ensure!(route.matches(r#""writeQueueNums":2"#).count() == 3, "{route}");
+    let clusters = stage.mqadmin(&["topicClusterList", "-t", topic]).await?;
+    ensure!(clusters.trim() == "DefaultCluster", "{clusters}");
+    let shown = stage.mqadmin(&["getConsumerConfig", "-g", group]).await?;
+    let retries = shown.lines().find(|line| line.starts_with("retryMaxTimes"));
+    ensure!(retries.is_some_and(|line| line.trim().ends_with(" 5")), "{shown}");
+    let shown = stage.mqadmin(&["getBrokerConfig", "-c", "DefaultCluster"]).await?;
+    ensure!(shown.contains("SYNC_FLUSH"), "{shown}");
+    let path = stage.directory.to_string_lossy();
+    stage.mqadmin(&["exportMetadata", "-c", "DefaultCluster", "-f", &path]).await?;
+    let exported = std::fs::read(stage.directory.join("metadata.json"))?;
+    let exported: serde_json::Value = serde_json::from_slice(&exported)?;
+    ensure!(exported["topicConfigTable"][topic]["writeQueueNums"] == 6, "{exported}");
+    ensure!(exported["subscriptionGroupTable"][group]["retryMaxTimes"] == 5, "{exported}");
+    Ok(())
+}
+
+/// Sends one more message, which the group skips while it has no members.
+async fn mqadmin_moves_offsets(stage: &Stage<'_>, topic: &str, group: &str) -> anyhow::Result<()> {
+    let queue = ["-t", topic, "-b", "broker-a.1", "-i", "1"];
+    let send = [&["sendMessage", "-p", "by hand", "-k", "last-key"], &queue[..]].concat();
+    let sent = stage.mqadmin(&send).await?;
+    ensure!(sent.contains("SEND_OK"), "{sent}");
+    let status = stage.mqadmin(&["topicStatus", "-t", topic]).await?;
+    let end = status.lines().find_map(|line| match Vec::from_iter(line.split_whitespace())[..] {
+        ["broker-a.1", "1", _, end, ..] => end.parse::<u64>().ok(),
+        _ => None,
+    });
+    let last = (end.context("the queue is not listed")? - 1).to_string();
+    let found = stage.mqadmin(&[&["queryMsgByOffset", "-o", &last], &queue[..]].concat()).await?;
+    ensure!(found.contains("last-key"), "{found}");
+
+    stage.mqadmin(&["skipAccumulatedMessage", "-g", group, "-t", topic]).await?;
+    let progress = stage.mqadmin(&["consumerProgress", "-g", group]).await?;
+    ensure!(sum(&progress, 4) == sum(&status, 3), "{progress}");
     Ok(())
 }
