@@ -151,6 +151,10 @@ pub(crate) enum Limit {
         *max_bytes >> 20
     )]
     FilterBytes { max_bytes: usize, short_bytes: usize },
+    #[error(
+        "all clients together may have {max} subscriptions to lite topics: unsubscribe from those that are not needed"
+    )]
+    LiteSubscriptions { max: usize },
 }
 
 impl Limit {
@@ -166,6 +170,7 @@ impl Limit {
             Self::Clients { .. } => "clients",
             Self::Topics { .. } => "topics",
             Self::FilterBytes { .. } => "filter_bytes",
+            Self::LiteSubscriptions { .. } => "lite_subscriptions",
         }
     }
 }

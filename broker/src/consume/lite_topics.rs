@@ -19,6 +19,7 @@ use crate::call::Call;
 use crate::call::Caller;
 use crate::call::Failure;
 use crate::call::Fault;
+use crate::call::Limit;
 use crate::call::Refusal;
 use crate::call::Subject;
 use crate::call::check_label;
@@ -40,6 +41,8 @@ const EXPIRE_COMMANDS_MAX: usize = 100;
 const NAMES_MAX: usize = CHANGES_MAX / 2;
 /// Bytes of the names that a call adds. What adds more takes room on the disks as messages do: the reserve is for small commands.
 const NAMES_BYTES_MAX: usize = 64 << 10;
+/// Subscriptions of all clients. Each takes memory on every node, and anybody can make up client ids.
+const SUBSCRIPTIONS_MAX: usize = 1_000_000;
 /// Clients whose subscriptions one look takes away.
 const GONE_MAX: usize = 256;
 /// A new leader has not heard of every client that lives yet.
@@ -221,6 +224,10 @@ fn difference(
     let count = (before + added.len()).saturating_sub(unwanted.len());
     if count > before.max(quota as usize) {
         return Err(Rejection::TooManyLiteSubscriptions { count, quota }.into());
+    }
+    let total = node.state.read().consumptions.lite_subscription_count;
+    if count > before && total + count - before > SUBSCRIPTIONS_MAX {
+        return Err(Refusal::over_limit(Limit::LiteSubscriptions { max: SUBSCRIPTIONS_MAX }));
     }
     check_topic_quota(node, ids.1, new_count)?;
     Ok(wire::SubscribeLite {
@@ -414,10 +421,14 @@ mod tests {
                 node.proposer.propose(&command).await.unwrap();
             }
             let left = removal(&node, (1, 1), "c", &all_own(&node, (1, 1), "c")).removed;
+            assert_eq!(node.state.read().consumptions.lite_subscription_count, numbers.len());
             assert_eq!(BTreeSet::from_iter(left), named(numbers));
         }
         assert!(commands(0..601).is_none(), "too many for the client");
         assert!(commands(600..1001).is_none(), "too many for the topic");
+        node.state.write().consumptions.lite_subscription_count = SUBSCRIPTIONS_MAX - 10;
+        assert!(commands(0..10).is_some());
+        assert!(commands(0..11).is_none(), "too many of all clients");
         raft.shutdown().await;
     }
 }

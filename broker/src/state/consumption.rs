@@ -484,6 +484,8 @@ pub(crate) struct Consumptions {
     deleted_groups: BTreeSet<u32>,
     /// What `by_client` still has of those that were taken.
     stale_clients: Vec<(Arc<str>, (u32, u32))>,
+    /// Number of subscriptions to lite topics, of all clients in all groups.
+    pub(crate) lite_subscription_count: usize,
 }
 
 impl Consumptions {
@@ -591,6 +593,7 @@ impl Consumptions {
     fn take(&mut self, ids: (u32, u32)) -> Option<Consumption> {
         let consumption = self.by_topic.remove(&(ids.1, ids.0))?;
         self.by_group.remove(&ids);
+        self.lite_subscription_count -= consumption.lite.count;
         for time_ms in consumption.next_work_ms().into_iter().flatten() {
             self.by_work.remove(&(time_ms, ids));
         }
@@ -756,7 +759,9 @@ impl Consumptions {
         let before_ms = consumption.next_work_ms();
         let owner = consumption.delivery(queue_id, offset).and_then(Delivery::client_id);
         let owner = owner.filter(|owner| client_id.as_ref() != Some(owner)).cloned();
+        self.lite_subscription_count -= consumption.lite.count;
         let changed = change(consumption);
+        self.lite_subscription_count += consumption.lite.count;
         let after_ms = consumption.next_work_ms();
         if before_ms != after_ms {
             for time_ms in before_ms.into_iter().flatten() {

@@ -140,6 +140,8 @@ pub struct LiteConsumption {
     pub(crate) progress: BTreeMap<u32, Progress>,
     members: BTreeMap<Arc<str>, BTreeSet<u32>>,
     subscribers: BTreeMap<u32, BTreeSet<Arc<str>>>,
+    /// Number of subscriptions of all members.
+    pub(super) count: usize,
 }
 
 impl LiteConsumption {
@@ -169,13 +171,14 @@ impl LiteConsumption {
     pub(super) fn subscribe(&mut self, client_id: &str, queue_id: u32) {
         let known = self.members.get_key_value(client_id).map(|(known, _)| known.clone());
         let client_id = known.unwrap_or_else(|| client_id.into());
-        self.members.entry(client_id.clone()).or_default().insert(queue_id);
+        let is_new = self.members.entry(client_id.clone()).or_default().insert(queue_id);
+        self.count += usize::from(is_new);
         self.subscribers.entry(queue_id).or_default().insert(client_id);
     }
 
     pub(super) fn unsubscribe(&mut self, client_id: &str, queue_id: u32) {
         if let Some(subscribed) = self.members.get_mut(client_id) {
-            subscribed.remove(&queue_id);
+            self.count -= usize::from(subscribed.remove(&queue_id));
             if subscribed.is_empty() {
                 self.members.remove(client_id);
             }
