@@ -9,7 +9,7 @@
 # make console    every page of the console in a browser, with screenshots
 # make bench      measure, and write the table in docs/performance.md; with OLD=path/to/raftmq compare the two, in turns
 # make bench-scale  the same under background load, all of it or ROWS="topics backlog"
-# make bench-peers  sends to and reads from RaftMQ and Apache RocketMQ, side by side (downloads; 25 minutes)
+# make bench-peers  sends to and reads from RaftMQ and Apache RocketMQ, side by side (downloads; 20 minutes)
 # make k8s-test   install into a real Kubernetes, kill and roll it under load (needs root, K8S_LAB)
 # make upgrade    go back to the version in OLD=path/to/raftmq and up again, under load (needs Java and Maven)
 # make release    archives of this version in target/release-VERSION (docs/upgrades.md)
