@@ -2,7 +2,8 @@
 
 Writes two tables into docs/performance.md, and latency against load into docs/latency.svg.
 
-Each figure is the median of three rounds of BENCH_SECONDS (default 5).
+Each row of the first table is the median of three rounds of BENCH_SECONDS (default 5). Each Java client is measured
+once, for three times as long.
 """
 
 import contextlib
@@ -22,8 +23,9 @@ SECONDS = os.environ.get("BENCH_SECONDS", "5")
 PORT = os.environ.get("BENCH_PORT", "9081")
 IN_FLIGHT = [1, 16, 64, 256]
 ROUNDS = 3
-# A server is warm when its best rate has not risen by 5 % for the first of these times, or after the second.
-WARM_AFTER_S, WARM_UP_MAX_S = 45, 300
+# The warm-up ends when the best rate has not risen by 5 % for this long.
+WARM_AFTER_S = 45
+WARM_UP_MAX_S = 300
 # What starts each, and how many times as fast as the first one it is to be at each number in flight.
 SERVERS = {
     "RocketMQ, one broker, no fsync": ("debug/chaos rocketmq --runs", None),
