@@ -25,6 +25,7 @@ use bytes::Bytes;
 use futures::Stream;
 use futures::StreamExt;
 use futures::stream::Fuse;
+use openraft::EntryPayload;
 use openraft::OptionalSend;
 use openraft::RaftNetworkFactory;
 use openraft::alias::SnapshotOf;
@@ -65,6 +66,7 @@ use crate::repair::Progress;
 use crate::snapshot::SnapshotDirectory;
 use crate::snapshot::SnapshotFiles;
 use crate::types;
+use crate::types::LogId;
 use crate::types::Node;
 use crate::types::NodeId;
 use crate::types::TypeConfig;
@@ -85,6 +87,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a request that only carries the commit index may wait. The next entries carry it, too, and each request
 /// costs as much as a small entry. A client that creates a topic at a follower waits as long.
 const COMMIT_WAIT: Duration = Duration::from_millis(20);
+/// How often small entries tell a follower the commit index. It then applies several entries at once, which takes less
+/// processor time than one after each append.
+const COMMIT_INTERVAL: Duration = Duration::from_millis(10);
+/// Bytes of commands from which on an append always tells it: the follower would fall behind in large steps.
+const LARGE_APPEND_BYTES: usize = 32 << 10;
 /// Enough for healthy disks, and short beside the random part of the election time-out.
 const RESERVATION_WAIT: Duration = Duration::from_millis(50);
 
@@ -405,11 +412,13 @@ impl Connection {
     }
 }
 
-/// Requests for a follower, without those that only carry the commit index if entries follow soon.
+/// Requests for a follower, without those that only carry the commit index if entries follow soon. Small entries carry a
+/// new index every [`COMMIT_INTERVAL`]; when the last of them is committed, Raft makes a request that tells so.
 struct WithoutSpareCommits<S> {
     input: Fuse<S>,
-    /// The first request is never held back: it may probe where the logs diverge.
-    is_first: bool,
+    /// The commit index that entries last carried, and since when. `None` before the first request, which is never held
+    /// back: it may probe where the logs diverge.
+    told: Option<(Option<LogId>, Instant)>,
     /// The newest that was held back, and until when.
     held: Option<(AppendEntriesRequest<TypeConfig>, Instant)>,
     /// Keeps running when entries arrive, and is reset only after it expires: that wakes a thread, and would be done for
@@ -420,7 +429,7 @@ struct WithoutSpareCommits<S> {
 impl<S: Stream> WithoutSpareCommits<S> {
     fn new(input: S) -> Self {
         let timer = Box::pin(tokio::time::sleep(Duration::ZERO));
-        Self { input: input.fuse(), is_first: true, held: None, timer }
+        Self { input: input.fuse(), told: None, held: None, timer }
     }
 }
 
@@ -434,15 +443,22 @@ where
         let this = self.get_mut();
         loop {
             match this.input.poll_next_unpin(context) {
-                Poll::Ready(Some(request)) if request.entries.is_empty() && !this.is_first => {
+                Poll::Ready(Some(request)) if request.entries.is_empty() && this.told.is_some() => {
                     match &mut this.held {
                         Some((held, _)) => *held = request,
                         None => this.held = Some((request, Instant::now() + COMMIT_WAIT)),
                     }
                 }
-                Poll::Ready(Some(request)) => {
+                Poll::Ready(Some(mut request)) => {
                     this.held = None;
-                    this.is_first = false;
+                    match this.told {
+                        Some((index, at))
+                            if at.elapsed() < COMMIT_INTERVAL && is_small(&request) =>
+                        {
+                            request.leader_commit = index;
+                        }
+                        _ => this.told = Some((request.leader_commit, Instant::now())),
+                    }
                     return Poll::Ready(Some(request));
                 }
                 Poll::Ready(None) => break,
@@ -458,6 +474,15 @@ where
         }
         Poll::Ready(this.held.take().map(|(held, _)| held))
     }
+}
+
+fn is_small(request: &AppendEntriesRequest<TypeConfig>) -> bool {
+    let bytes = request.entries.iter().map(|entry| match &entry.payload {
+        EntryPayload::Normal(body) => body.commands.len(),
+        // Elections and changes of the members are not delayed.
+        EntryPayload::Blank | EntryPayload::Membership(_) => LARGE_APPEND_BYTES,
+    });
+    bytes.sum::<usize>() < LARGE_APPEND_BYTES
 }
 
 /// Reserves `term` on this node's disk, and returns whether that is done already.
@@ -518,12 +543,10 @@ fn unreachable(text: &str) -> RPCError<TypeConfig> {
 
 #[cfg(all(test, not(feature = "simulation")))]
 mod tests {
-    use openraft::EntryPayload;
-
     use super::*;
     use crate::commit_log::VoteRecord;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_commit_index_travels_with_entries_or_soon_alone() {
         let vote = types::from_vote_record(VoteRecord { term: 1, node_id: 1, committed: true });
         let (sender, input) = futures::channel::mpsc::unbounded();
@@ -533,6 +556,10 @@ mod tests {
             sender.unbounded_send(request).unwrap();
         };
         let entry = types::Entry { log_id: types::log_id(1, 9), payload: EntryPayload::Blank };
+        let with_bytes = |bytes| {
+            let payload = EntryPayload::Normal(types::Body::new(vec![0; bytes].into()));
+            vec![types::Entry { log_id: types::log_id(1, 9), payload }]
+        };
         let mut sent = WithoutSpareCommits::new(input);
         let mut next = async || sent.next().await.unwrap().leader_commit.unwrap().index;
         send(1, vec![]);
@@ -545,6 +572,10 @@ mod tests {
             send(committed, vec![]);
             assert_eq!(next().await, committed);
             assert!(started.elapsed() >= COMMIT_WAIT);
+        }
+        for (committed, bytes, told) in [(7, 100, 7), (8, 100, 7), (9, LARGE_APPEND_BYTES, 9)] {
+            send(committed, with_bytes(bytes));
+            assert_eq!(next().await, told);
         }
     }
 }
