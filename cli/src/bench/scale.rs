@@ -352,10 +352,10 @@ impl Scale {
             warmup_seconds: WARMUP_SECONDS,
         };
         let (begin, done) = (Instant::now(), self.done.load(Ordering::Relaxed));
-        let fast = send::load(&load(0.0), endpoint, None).await?;
+        let fast = send::load(&load(0.0), endpoint, None, None).await?;
         let done = self.done.load(Ordering::Relaxed) - done;
         let meanwhile_per_s = done as f64 / begin.elapsed().as_secs_f64();
-        let steady = send::load(&load(500.0), endpoint, None).await?;
+        let steady = send::load(&load(500.0), endpoint, None, None).await?;
         let p99_us = match steady.latencies.is_empty() {
             // All callers waited for answers to earlier sends until the end.
             true => (WARMUP_SECONDS + self.args.seconds) * 1e6,

@@ -39,6 +39,11 @@ pub struct SendArgs {
     #[arg(long, conflicts_with = "due_in_seconds")]
     classic: bool,
 
+    /// Spread the requests at random over this many message groups; for topics of type fifo
+    #[arg(long, value_name = "COUNT", conflicts_with_all = ["classic", "due_in_seconds"],
+          value_parser = clap::value_parser!(u32).range(1..))]
+    message_groups: Option<u32>,
+
     /// Deliver all messages this long after the start of the run; for topics of type delay
     #[arg(long, value_name = "SECONDS")]
     due_in_seconds: Option<f64>,
@@ -85,10 +90,10 @@ pub async fn run(
     let spread_seconds = span("--due-spread-seconds", args.due_spread_seconds)?.as_secs_f64();
     let due_in = args.due_in_seconds.map(|it| span("--due-in-seconds", it)).transpose()?;
     let due = due_in.map(|due_in| Due { from: SystemTime::now() + due_in, spread_seconds });
-    let (is_classic, args) = (args.classic, args.load);
+    let (is_classic, message_groups, args) = (args.classic, args.message_groups, args.load);
     let measured = match is_classic {
         true => classic_load(&args, endpoint).await?,
-        false => load(&args, endpoint, due).await?,
+        false => load(&args, endpoint, due, message_groups).await?,
     };
     let report = Report {
         bench: "send",
@@ -111,6 +116,7 @@ pub async fn load(
     args: &LoadArgs,
     endpoint: &EndpointArgs,
     due: Option<Due>,
+    message_groups: Option<u32>,
 ) -> Result<Measured, Failure> {
     let plan = args.plan()?;
     let producers = Arc::new(args.producers(endpoint).await?);
@@ -122,7 +128,9 @@ pub async fn load(
             let (producers, body) = (Arc::clone(&shared), body.clone());
             async move {
                 let producer = &producers[turn.caller % producers.len()];
+                let message_group = message_groups.map(|count| rand::random_range(0..count));
                 let message = || OutgoingMessage {
+                    message_group: message_group.map(|number| number.to_string()),
                     deliver_at: due.map(Due::draw),
                     ..OutgoingMessage::new(body.clone())
                 };
