@@ -185,7 +185,7 @@ impl<'a> ReadySends<'a> {
             return session.start_each(requests, held, deadline, &answers);
         }
         tokio::spawn(async move {
-            let Some(merged) = session.answer_merged(&requests).await else {
+            let Some(merged) = session.answer_merged(&requests, deadline).await else {
                 return session.start_each(requests, held, deadline, &answers);
             };
             for answer in merged.into_iter().flatten() {
@@ -452,7 +452,7 @@ impl Session {
     /// `None`: the client gets no answer.
     async fn answer(&self, request: Frame, mut turn: Turn, deadline: Instant) -> Option<Answer> {
         let started = std::time::Instant::now();
-        let mut caller = Caller { deadline, ..self.caller(ANSWER_WITHIN) };
+        let mut caller = self.caller(deadline);
         turn.come().await;
         let mut answered = match self.prepare(&mut caller, &request).await {
             Ok(()) => self.carry_out(&caller, &request).await,
@@ -471,9 +471,9 @@ impl Session {
     }
 
     /// Answers single sends that are alike with one call. `None`: each needs a call of its own.
-    async fn answer_merged(&self, requests: &[Frame]) -> Option<Vec<Option<Answer>>> {
+    async fn answer_merged(&self, requests: &[Frame], deadline: Instant) -> Option<Vec<Option<Answer>>> {
         let started = std::time::Instant::now();
-        let mut caller = self.caller(ANSWER_WITHIN);
+        let mut caller = self.caller(deadline);
         for request in requests {
             self.prepare(&mut caller, request).await.ok()?;
         }
@@ -629,16 +629,15 @@ impl Session {
         answer.unwrap_or_else(|| Err(Refusal::Unavailable("the client has gone".to_owned()).into()))
     }
 
-    /// Who sent a request that is to be answered within `limit`.
-    pub(super) fn caller(&self, limit: Duration) -> Caller {
+    /// Who sent a request that is to be answered by `deadline`.
+    pub(super) fn caller(&self, deadline: Instant) -> Caller {
         let address = self.address_texts[0].clone();
         let (client_id, language) = match &*self.client.lock() {
             Some(known) => (known.id.clone(), known.language.clone()),
             None => (address.clone(), "unknown".to_owned()),
         };
         let answer = self.service.node.memory.answer(&client_id, &address);
-        let (namespace, deadline) = (String::new(), Instant::now() + limit);
-        let access = Access::default();
+        let (namespace, access) = Default::default();
         Caller { client_id, language, namespace, address, deadline, answer, access }
     }
 
@@ -714,7 +713,7 @@ impl Session {
         let clients = &self.service.node.clients;
         clients.connection_closed(&id, &self.address_texts[0]);
         if stream.is_some_and(|stream| clients.stream_closed(&id, stream)) {
-            let caller = Caller { client_id: id, ..self.caller(ANSWER_WITHIN) };
+            let caller = Caller { client_id: id, ..self.caller(Instant::now() + ANSWER_WITHIN) };
             self.service.disconnected(&caller);
         }
     }
@@ -854,7 +853,7 @@ mod tests {
     async fn every_request_that_is_answered_has_a_permission() {
         let (node, raft, _directory) = assemble_alone().await;
         let session = session(&node);
-        let caller = session.caller(ANSWER_WITHIN);
+        let caller = session.caller(Instant::now() + ANSWER_WITHIN);
         let all = (0..1200).chain(3000..3100).chain(200_000..200_200);
         for code in all.filter(|code| request_name(*code).row().is_none()) {
             let answer = session.carry_out(&caller, &Frame::request(code)).await;
