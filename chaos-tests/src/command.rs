@@ -11,7 +11,8 @@ use raftmq_chaos_tests::check::{self, Finding, Verdict};
 use raftmq_chaos_tests::drill::{self, Drill, Options};
 use raftmq_chaos_tests::report::Run;
 use raftmq_chaos_tests::rocketmq::config::Setting;
-use raftmq_chaos_tests::rocketmq::{BROKERS, Cluster};
+use raftmq_chaos_tests::rocketmq::Cluster;
+use raftmq_chaos_tests::rocketmq::single::RocketMq;
 use raftmq_chaos_tests::{compare, history, probe, selftest};
 
 /// Prints a line. A closed pipe, as in `chaos list | head`, is not an error.
@@ -160,10 +161,13 @@ pub async fn run(cli: Cli) -> anyhow::Result<Verdict> {
             say!("{table}");
             Ok(verdict)
         }
-        Verb::Rocketmq { replicas } => {
-            let (setting, brokers) =
-                if replicas { (Setting::Strict, BROKERS) } else { (Setting::Defaults, 1) };
-            let cluster = Cluster::start(&book.runs, setting, brokers).await?;
+        Verb::Rocketmq { replicas: false } => {
+            let (_servers, endpoint) = RocketMq::with_proxy(&book.runs, "bench").await?;
+            say!("{endpoint}");
+            std::future::pending().await
+        }
+        Verb::Rocketmq { replicas: true } => {
+            let cluster = Cluster::start(&book.runs, Setting::Strict).await?;
             cluster.create("bench").await?;
             say!("{}", cluster.endpoint());
             std::future::pending().await

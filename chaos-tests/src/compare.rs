@@ -175,7 +175,7 @@ pub async fn compare(directory: &Path, seed: u64) -> anyhow::Result<(Verdict, St
     {
         let own = directory.join(name.replace(", ", "-"));
         std::fs::create_dir_all(&own)?;
-        let mut cluster = rocketmq::Cluster::start(&own, setting, BROKERS).await?;
+        let mut cluster = rocketmq::Cluster::start(&own, setting).await?;
         sides.push((name, run(&mut cluster, &faults, &own).await?));
     }
     let table = table(&sides);

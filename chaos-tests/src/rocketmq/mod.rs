@@ -1,5 +1,5 @@
 //! An Apache RocketMQ cluster of real processes on loopback, to be held beside RaftMQ: three name
-//! servers with a controller in each, one or three brokers of one replica group in controller mode, one
+//! servers with a controller in each, three brokers of one replica group in controller mode, one
 //! proxy that speaks gRPC with clients.
 //!
 //! - [`servers`]: the released servers, fetched by `rocketmq/pom.xml`. Nothing of theirs is kept here.
@@ -34,7 +34,7 @@ use crate::process::Process;
 use crate::until;
 
 const NAME_SERVERS: usize = 3;
-/// Of a group with replicas.
+/// Of the group.
 pub const BROKERS: usize = 3;
 const QUEUES: u32 = 8;
 
@@ -67,9 +67,9 @@ pub struct Cluster {
 impl Cluster {
     /// Starts a cluster with everything in `directory`, and waits until the group has a master and
     /// all replicas are in sync.
-    pub async fn start(directory: &Path, setting: Setting, brokers: usize) -> anyhow::Result<Self> {
+    pub async fn start(directory: &Path, setting: Setting) -> anyhow::Result<Self> {
         let servers = Servers::fetch()?;
-        let ports = ports(brokers);
+        let ports = ports();
         let mut name_servers = Vec::new();
         for number in 0..NAME_SERVERS {
             let name = format!("namesrv-{}", number + 1);
@@ -81,7 +81,7 @@ impl Cluster {
             let text = config::broker(number, &ports, setting, &directory.join(&name));
             servers.configure(Kind::Broker, &name, directory, &text).map(Some)
         };
-        let brokers = (0..brokers).map(broker).collect::<anyhow::Result<_>>()?;
+        let brokers = (0..BROKERS).map(broker).collect::<anyhow::Result<_>>()?;
         let mut cluster = Self {
             servers,
             directory: directory.to_owned(),
@@ -135,30 +135,10 @@ impl Cluster {
         Err(failed)
     }
 
-    /// Makes a topic and a consumer group of that name, and waits until every name server knows the topic.
+    /// Makes a topic and a consumer group of that name at the master.
     pub async fn create(&self, topic: &str) -> anyhow::Result<()> {
         let port = self.ports.brokers[self.leader().await?];
-        let request = Frame::request(codes::UPDATE_AND_CREATE_TOPIC)
-            .with("topic", topic)
-            .with("defaultTopic", "TBW102")
-            .with("readQueueNums", QUEUES)
-            .with("writeQueueNums", QUEUES)
-            .with("perm", 6)
-            .with("topicFilterType", "SINGLE_TAG")
-            .with("topicSysFlag", 0)
-            .with("order", false);
-        call(port, request).await.and_then(success)?;
-        let body = serde_json::json!({ "groupName": topic }).to_string();
-        let request = Frame::request(codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP).with_body(body);
-        call(port, request).await.and_then(success)?;
-        for name_server in &self.ports.name_servers {
-            until("the route of the new topic", START_LIMIT, async || {
-                let request = Frame::request(codes::GET_ROUTEINFO_BY_TOPIC).with("topic", topic);
-                call(*name_server, request).await.and_then(success).map(drop)
-            })
-            .await?;
-        }
-        Ok(())
+        create(port, &self.ports.name_servers, topic).await
     }
 
     fn log_tails(&self) -> String {
@@ -231,6 +211,32 @@ impl Subject for Cluster {
         }
         Ok(all)
     }
+}
+
+/// Makes a topic and a consumer group of that name at the broker with this port, and waits until every name server knows the
+/// topic.
+async fn create(port: u16, name_servers: &[u16], topic: &str) -> anyhow::Result<()> {
+    let request = Frame::request(codes::UPDATE_AND_CREATE_TOPIC)
+        .with("topic", topic)
+        .with("defaultTopic", "TBW102")
+        .with("readQueueNums", QUEUES)
+        .with("writeQueueNums", QUEUES)
+        .with("perm", 6)
+        .with("topicFilterType", "SINGLE_TAG")
+        .with("topicSysFlag", 0)
+        .with("order", false);
+    call(port, request).await.and_then(success)?;
+    let body = serde_json::json!({ "groupName": topic }).to_string();
+    let request = Frame::request(codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP).with_body(body);
+    call(port, request).await.and_then(success)?;
+    for name_server in name_servers {
+        until("the route of the new topic", START_LIMIT, async || {
+            let request = Frame::request(codes::GET_ROUTEINFO_BY_TOPIC).with("topic", topic);
+            call(*name_server, request).await.and_then(success).map(drop)
+        })
+        .await?;
+    }
+    Ok(())
 }
 
 /// What the controllers know of the group.
@@ -340,10 +346,10 @@ fn free_port() -> u16 {
 }
 
 /// Each broker also listens two ports below its own.
-fn ports(brokers: usize) -> Ports {
+fn ports() -> Ports {
     let some = |count: usize| (0..count).map(|_| free_port()).collect::<Vec<u16>>();
     let (name_servers, controllers) = (some(NAME_SERVERS), some(NAME_SERVERS));
-    let (brokers, replicas) = (0..brokers).map(|_| broker_ports()).unzip();
+    let (brokers, replicas) = (0..BROKERS).map(|_| broker_ports()).unzip();
     Ports { name_servers, controllers, brokers, replicas, grpc: free_port(), remoting: free_port() }
 }
 

@@ -17,6 +17,8 @@ pub enum Kind {
     Broker,
     /// Speaks gRPC with clients.
     Proxy,
+    /// Both in one process, as Apache's quick start has them.
+    BrokerWithProxy,
 }
 
 impl Kind {
@@ -24,7 +26,7 @@ impl Kind {
         match self {
             Self::NameServer => "org.apache.rocketmq.namesrv.NamesrvStartup",
             Self::Broker => "org.apache.rocketmq.broker.BrokerStartup",
-            Self::Proxy => "org.apache.rocketmq.proxy.ProxyStartup",
+            Self::Proxy | Self::BrokerWithProxy => "org.apache.rocketmq.proxy.ProxyStartup",
         }
     }
 
@@ -32,13 +34,14 @@ impl Kind {
         match self {
             Self::NameServer => ["-Xms128m", "-Xmx256m"],
             Self::Broker | Self::Proxy => ["-Xms512m", "-Xmx512m"],
+            Self::BrokerWithProxy => ["-Xms4g", "-Xmx4g"],
         }
     }
 
     fn file_option(self) -> &'static str {
         match self {
             Self::NameServer | Self::Broker => "-c",
-            Self::Proxy => "-pc",
+            Self::Proxy | Self::BrokerWithProxy => "-pc",
         }
     }
 }

@@ -2,10 +2,13 @@
 
 use std::path::Path;
 
+use tokio::net::TcpStream;
+
 use super::config::render;
 use super::servers::{Kind, Servers};
-use super::{broker_ports, free_port};
+use super::{START_LIMIT, broker_ports, create, free_port};
 use crate::process::Process;
+use crate::until;
 
 /// A name server and a broker.
 pub struct RocketMq {
@@ -18,26 +21,62 @@ impl RocketMq {
     /// Starts both, with everything in `directory`; the broker registers some seconds later.
     pub fn start(directory: &Path) -> anyhow::Result<Self> {
         let servers = Servers::fetch()?;
-        let name_server = free_port();
-        let (port, replicas) = broker_ports();
-        let start = |kind, name, settings: &[(&str, String)]| {
-            servers.configure(kind, name, directory, &render(settings))
-        };
-        let names = start(Kind::NameServer, "namesrv", &[("listenPort", name_server.to_string())])?;
-        let name_server = format!("127.0.0.1:{name_server}");
-        let broker = [
-            ("brokerName", "old".to_owned()),
-            ("brokerId", "0".to_owned()),
-            ("namesrvAddr", name_server.clone()),
-            ("brokerIP1", "127.0.0.1".to_owned()),
-            ("listenPort", port.to_string()),
-            ("haListenPort", replicas.to_string()),
-            ("storePathRootDir", directory.join("store").display().to_string()),
-            ("storePathCommitLog", directory.join("store/commitlog").display().to_string()),
-            ("mappedFileSizeCommitLog", (64 << 20).to_string()),
-            ("autoCreateTopicEnable", "false".to_owned()),
-        ];
-        let broker = start(Kind::Broker, "broker", &broker)?;
+        let (names, name_server) = start_name_server(&servers, directory, free_port())?;
+        let mut settings = broker(directory, &name_server, broker_ports());
+        settings.push(("mappedFileSizeCommitLog", (64 << 20).to_string()));
+        let broker = servers.configure(Kind::Broker, "broker", directory, &render(&settings))?;
         Ok(Self { name_server, _processes: [names, broker] })
     }
+
+    /// The same with a proxy in the broker's process, and with a topic and a consumer group called `topic`. Also returns
+    /// where clients of gRPC connect.
+    pub async fn with_proxy(directory: &Path, topic: &str) -> anyhow::Result<(Self, String)> {
+        let servers = Servers::fetch()?;
+        let (names_port, grpc_port, ports) = (free_port(), free_port(), broker_ports());
+        let (names, name_server) = start_name_server(&servers, directory, names_port)?;
+        let broker_file = directory.join("broker.conf");
+        std::fs::write(&broker_file, render(&broker(directory, &name_server, ports)))?;
+        let proxy = serde_json::json!({
+            "proxyMode": "LOCAL",
+            "brokerConfigPath": broker_file,
+            "namesrvAddr": name_server,
+            "grpcServerPort": grpc_port,
+            "remotingListenPort": free_port(),
+        });
+        let both =
+            servers.configure(Kind::BrokerWithProxy, "proxy", directory, &proxy.to_string())?;
+        let endpoint = format!("127.0.0.1:{grpc_port}");
+        until("the proxy", START_LIMIT, async || Ok(TcpStream::connect(&endpoint).await?)).await?;
+        create(ports.0, &[names_port], topic).await?;
+        Ok((Self { name_server, _processes: [names, both] }, endpoint))
+    }
+}
+
+/// The process, and its address.
+fn start_name_server(
+    servers: &Servers,
+    directory: &Path,
+    port: u16,
+) -> anyhow::Result<(Process, String)> {
+    let settings = render(&[("listenPort", port.to_string())]);
+    let process = servers.configure(Kind::NameServer, "namesrv", directory, &settings)?;
+    Ok((process, format!("127.0.0.1:{port}")))
+}
+
+fn broker(
+    directory: &Path,
+    name_server: &str,
+    (port, replicas): (u16, u16),
+) -> Vec<(&'static str, String)> {
+    vec![
+        ("brokerName", "old".to_owned()),
+        ("brokerId", "0".to_owned()),
+        ("namesrvAddr", name_server.to_owned()),
+        ("brokerIP1", "127.0.0.1".to_owned()),
+        ("listenPort", port.to_string()),
+        ("haListenPort", replicas.to_string()),
+        ("storePathRootDir", directory.join("store").display().to_string()),
+        ("storePathCommitLog", directory.join("store/commitlog").display().to_string()),
+        ("autoCreateTopicEnable", "false".to_owned()),
+    ]
 }
