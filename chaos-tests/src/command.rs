@@ -8,10 +8,10 @@ use anyhow::{Context, ensure};
 use clap::{Parser, Subcommand};
 use futures::{StreamExt as _, stream};
 use raftmq_chaos_tests::check::{self, Finding, Verdict};
-use raftmq_chaos_tests::drill::{self, Drill, Options};
+use raftmq_chaos_tests::drill::{self, Drill, Need, Options};
 use raftmq_chaos_tests::report::Run;
-use raftmq_chaos_tests::rocketmq::config::Setting;
 use raftmq_chaos_tests::rocketmq::Cluster;
+use raftmq_chaos_tests::rocketmq::config::Setting;
 use raftmq_chaos_tests::rocketmq::single::RocketMq;
 use raftmq_chaos_tests::{compare, history, probe, selftest};
 
@@ -24,6 +24,7 @@ const AFTER_HELP: &str = "\
 Examples:
   chaos probe                         what this machine allows
   chaos drill kill-leader --seed 7    one drill; its report is chaos-runs/kill-leader-7/report.html
+  chaos drill kill-all --load java    the same faults under another load
   chaos suite smoke                   the quick ones
   chaos suite ci --budget 30          each drill once
   chaos suite messages --jobs 6       every fault under everything that messages can do
@@ -53,12 +54,15 @@ pub struct Cli {
 enum Verb {
     /// Show what this machine allows
     Probe,
-    /// List the drills
+    /// List the plans of faults, and the loads
     List,
     /// Run one drill
     Drill {
-        /// Its name, as in `chaos list`
+        /// A plan, as in `chaos list`, or LOAD-PLAN
         name: String,
+        /// What applications do meanwhile, as in `chaos list`; without it, the plan's own load
+        #[arg(long)]
+        load: Option<String>,
         /// Seed of everything random
         #[arg(long, default_value_t = 1)]
         seed: u64,
@@ -132,7 +136,16 @@ pub async fn run(cli: Cli) -> anyhow::Result<Verdict> {
             list();
             Ok(Verdict::Pass)
         }
-        Verb::Drill { name, seed } => book.drill(find(&name)?, seed).await,
+        Verb::Drill { name, load, seed } => {
+            let mut drill = find(&name)?;
+            if let Some(name) = load {
+                let load = drill::loads().find(|load| load.name == name);
+                drill = drill.under(
+                    load.with_context(|| format!("there is no load {name}; see `chaos list`"))?,
+                );
+            }
+            book.drill(&drill, seed).await
+        }
         Verb::Suite { name, budget, allow_missing, seed, jobs } => {
             let budget = Duration::from_secs(60 * budget);
             let suite = Suite { budget, allow_missing, seed, jobs: jobs.into() };
@@ -175,7 +188,7 @@ pub async fn run(cli: Cli) -> anyhow::Result<Verdict> {
     }
 }
 
-fn find(name: &str) -> anyhow::Result<&'static Drill> {
+fn find(name: &str) -> anyhow::Result<Drill> {
     drill::find(name)
         .with_context(|| format!("there is no drill {name}; `chaos list` shows those there are"))
 }
@@ -218,7 +231,7 @@ impl Book {
     async fn suite(&self, name: &str, suite: &Suite) -> anyhow::Result<Verdict> {
         let drills = drill::suite(name).context("suites are smoke, ci and messages")?;
         let begin = Instant::now();
-        let verdicts = stream::iter(drills)
+        let verdicts = stream::iter(&drills)
             .map(async |drill| {
                 let is_missing = probe::missing(drill.needs).is_some();
                 // A fault whose chance had no effect may have one with the next seed.
@@ -299,14 +312,18 @@ fn show_probe() -> Verdict {
 }
 
 fn list() {
-    let mut rows = vec![["drill", "brokers", "needs", "what"].map(str::to_owned).to_vec()];
-    for drill in drill::all() {
-        let needs: Vec<&str> = drill.needs.iter().map(|need| need.name()).collect();
-        let about = drill.about.split_whitespace().collect::<Vec<_>>().join(" ");
-        let brokers = drill.size.brokers.to_string();
-        rows.push(vec![drill.name.to_owned(), brokers, needs.join(" "), about]);
+    let mut rows = vec![["plan", "brokers", "needs", "what"].map(str::to_owned).to_vec()];
+    let names = |needs: &[Need]| Vec::from_iter(needs.iter().map(|need| need.name())).join(" ");
+    for plan in drill::PLANS {
+        let brokers = plan.size.brokers.to_string();
+        rows.push(vec![plan.name.to_owned(), brokers, names(plan.needs), plan.about.to_owned()]);
     }
-    print_table("drills", &rows);
+    print_table("plans: chaos drill PLAN", &rows);
+    let mut rows = vec![["load", "needs", "what"].map(str::to_owned).to_vec()];
+    for load in drill::loads() {
+        rows.push(vec![load.name.to_owned(), names(load.needs), load.about.to_owned()]);
+    }
+    print_table("loads: chaos drill PLAN --load LOAD", &rows);
 }
 
 fn show_findings(findings: &[Finding]) {

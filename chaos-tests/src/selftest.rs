@@ -85,7 +85,7 @@ async fn catch(
             directory: drill::directory(runs, &format!("selftest-{}", bug.name), seed),
             environment: vec![(VARIABLE.to_owned(), bug.name.to_owned())],
         };
-        note = match drill::run(drill, &options).await {
+        note = match drill::run(&drill, &options).await {
             Ok(run) => {
                 let failed = run.findings.iter().filter(|it| it.verdict == Verdict::Fail);
                 let (counted, others): (Vec<_>, Vec<_>) =

@@ -1,63 +1,68 @@
-//! All drills there are. A new one is a few lines in [`super::faults`] or [`super::combined`], and, if it breaks something
-//! new, a file in [`crate::fault`].
+//! Drills by name, and the suites. A drill is a plan under its own load (`kill-leader`) or under another one
+//! (`java-kill-leader`). A new plan is a few lines in [`super::plans`], and, if it breaks something new, a file in
+//! [`crate::fault`].
 
-use std::sync::LazyLock;
-
-use super::combined::{CLIENT_PLANS, CLIENTS, FEATURE_PLANS, FEATURES, RARE, under};
-use super::faults::{DRILLS, UPGRADE};
-use super::messages::under_messages;
+use super::Drill;
+use super::loads::{CLIENTS, FEATURES, Load, MESSAGES, loads};
+use super::messages::{LEFT_OUT, adjusted};
 use super::parts::refused_in_time;
-use super::{Drill, Need};
+use super::plans::PLANS;
 
-/// Every drill, in the order of `chaos list`.
-pub fn all() -> &'static [Drill] {
-    static ALL: LazyLock<Vec<Drill>> = LazyLock::new(|| {
-        let of_features = FEATURES.iter().flat_map(|load| {
-            let plans = FEATURE_PLANS.iter();
-            plans.map(move |plan| Drill { expect: load.expect, ..under(load, plan) })
-        });
-        let of_clients = CLIENTS.iter().flat_map(|load| {
-            CLIENT_PLANS.iter().map(move |plan| {
-                if load.name.starts_with("classic") && plan.name == "isolate-leader" {
-                    Drill { expect: refused_in_time, ..under(load, plan) }
-                } else {
-                    under(load, plan)
-                }
-            })
-        });
-        let under_messages = DRILLS.iter().filter_map(under_messages);
-        let drills = DRILLS.iter().copied().chain([UPGRADE]);
-        drills.chain(of_features).chain(of_clients).chain(under_messages).collect()
-    });
-    &ALL
+impl Drill {
+    /// The same faults under another load.
+    pub fn under(self, load: &Load) -> Self {
+        // Leaked: a process makes few drills.
+        let drill = Self {
+            name: format!("{}-{}", load.name, self.name).leak(),
+            needs: [self.needs, load.needs].concat().leak(),
+            broker_options: [self.broker_options, load.broker_options].concat().leak(),
+            workloads: load.workloads,
+            requires: load.requires,
+            is_ordered: load.is_ordered,
+            ..self
+        };
+        if load.name == MESSAGES.name {
+            adjusted(self.name, drill)
+        } else if load.name.starts_with("classic") && self.name == "isolate-leader" {
+            Self { expect: refused_in_time, ..drill }
+        } else if self.keeps_load {
+            Self { workloads: self.workloads, further_workloads: load.workloads, ..drill }
+        } else {
+            drill
+        }
+    }
 }
 
 /// The drill of a name.
-pub fn find(name: &str) -> Option<&'static Drill> {
-    all().iter().find(|drill| drill.name == name)
+pub fn find(name: &str) -> Option<Drill> {
+    let plan = |name: &str| PLANS.iter().copied().find(|plan| plan.name == name);
+    let under =
+        |load: &Load| Some(plan(name.strip_prefix(load.name)?.strip_prefix('-')?)?.under(load));
+    plan(name).or_else(|| loads().find_map(under))
 }
 
-/// The drills of a suite: `smoke` takes a few minutes and is part of the project's own tests;
-/// `messages` has every fault under everything that messages can do; `ci` has each other drill once,
-/// and a few of `messages`. Drills for figures, and those of rare clients, are in none.
-pub fn suite(name: &str) -> Option<Vec<&'static Drill>> {
-    let in_suite = |drill: &&Drill| match name {
-        "smoke" => SMOKE.contains(&drill.name),
-        "messages" => drill.faults_of.is_some(),
-        "ci" => match drill.faults_of {
-            Some(_) => TELLING.contains(&drill.name),
-            None => {
-                let is_rare = |need: &Need| RARE.iter().any(|it| *need == Need::Client(*it));
-                let is_left_out = FIGURES.contains(&drill.name) || drill.name == UPGRADE.name;
-                !is_left_out && !drill.needs.iter().any(is_rare)
-            }
-        },
-        _ => false,
+/// The drills of a suite: `smoke` takes a few minutes and is part of the project's own tests; `messages` has every fault
+/// under the load `messages`; `ci` has most plans under their own loads, and a few under each other load.
+pub fn suite(name: &str) -> Option<Vec<Drill>> {
+    let named = |names: &'static [&str]| names.iter().filter_map(|name| find(name));
+    let times = |loads: &'static [Load], plans: &'static [&'static str]| {
+        let loads = loads.iter().filter(|load| !RARE_CLIENTS.contains(&load.name));
+        loads.flat_map(move |load| named(plans).map(move |plan| plan.under(load)))
     };
-    let mut drills: Vec<_> = all().iter().filter(in_suite).collect();
-    // The longest begin first, so that none of them is left over at the end.
-    drills.sort_by_key(|drill| drill.faults_of.is_none());
-    (!drills.is_empty()).then_some(drills)
+    Some(match name {
+        "smoke" => named(SMOKE).collect(),
+        "messages" => {
+            let plans = PLANS.iter().filter(|plan| LEFT_OUT.iter().all(|it| it.0 != plan.name));
+            plans.map(|plan| plan.under(&MESSAGES)).collect()
+        }
+        // The longest begin first, so that none of them is left over at the end.
+        "ci" => named(TELLING)
+            .chain(times(CLIENTS, CLIENT_PLANS))
+            .chain(times(FEATURES, FEATURE_PLANS))
+            .chain(PLANS.iter().copied().filter(|plan| !NOT_IN_CI.contains(&plan.name)))
+            .collect(),
+        _ => return None,
+    })
 }
 
 /// Leaders are killed in `administration`.
@@ -72,14 +77,60 @@ const SMOKE: &[&str] = &[
     "features",
 ];
 
-/// Those of the suite `messages` that `ci` has: what moves all state of messages to another node, and
-/// what no other drill does to it.
+/// What moves all state of messages to another node, and what no other drill does to it.
 const TELLING: &[&str] = &[
     "messages-bad-links",
     "messages-restart-storm",
     "messages-emptied-disk",
     "messages-lagging-node",
+    "delay-clock-jump",
 ];
 
-/// Many faults, close together: they try nothing that others do not, and give distributions.
-const FIGURES: &[&str] = &["leader-kills", "power-cuts"];
+const FEATURE_PLANS: &[&str] = &["kills", "faults"];
+const CLIENT_PLANS: &[&str] =
+    &["kill-leader", "kill-all", "pause-leader", "slow-restart", "isolate-leader"];
+
+/// Left out for `ci` to end in time.
+const RARE_CLIENTS: &[&str] = &["go", "node", "rust"];
+/// Plans that `ci` has under other loads, that only give distributions, or that need an earlier version.
+const NOT_IN_CI: &[&str] =
+    &["kills", "faults", "slow-restart", "leader-kills", "power-cuts", "upgrade"];
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn each_plan_under_each_load_has_a_name_that_finds_it() {
+        let mut names = BTreeSet::from_iter(PLANS.iter().map(|plan| plan.name));
+        assert_eq!(names.len(), PLANS.len());
+        for (plan, load) in PLANS.iter().flat_map(|plan| loads().map(move |load| (plan, load))) {
+            let drill = plan.under(load);
+            assert!(names.insert(drill.name), "{} twice", drill.name);
+            assert_eq!(find(drill.name).map(|found| found.about), Some(plan.about));
+            let topics = Vec::from_iter(drill.all_workloads().iter().flat_map(|it| it.topics()));
+            let of_load = (load.workloads)().into_iter().flat_map(|it| it.topics());
+            assert!(of_load.into_iter().all(|it| topics.contains(&it)), "{}", drill.name);
+        }
+    }
+
+    #[test]
+    fn a_plan_keeps_the_load_that_its_fault_needs() {
+        let names =
+            |name| Vec::from_iter(find(name).unwrap().all_workloads().iter().map(|it| it.name()));
+        assert_eq!(names("java-overload"), ["queue", "flood", "java"]);
+        assert_eq!(names("fifo-kill-all"), ["fifo"]);
+    }
+
+    #[test]
+    fn suites_name_only_what_exists() {
+        assert!(suite("other").is_none());
+        for name in [SMOKE, TELLING, FEATURE_PLANS, CLIENT_PLANS, NOT_IN_CI].concat() {
+            assert!(find(name).is_some(), "{name}");
+        }
+        let ci = Vec::from_iter(suite("ci").unwrap().iter().map(|drill| drill.name));
+        assert!(ci.contains(&"java-kill-leader") && !ci.contains(&"leader-kills"));
+    }
+}

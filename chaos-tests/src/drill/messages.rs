@@ -1,13 +1,6 @@
-//! Every fault of the catalogue under everything that messages can do: message groups, delays,
-//! transactions, pulling, and dead letters, all at once.
+//! The load `messages`: message groups, delays, transactions, pulls and dead letters, all at once.
 //!
-//! Drills are data, so that most of these need no line of their own: [`under_messages`] makes of a drill
-//! the same one under another load. The differences are in [`OTHERWISE`], the omissions
-//! in [`LEFT_OUT`] with the reason.
-//!
-//! Invariant, by a test: each fault that any drill makes is also made by one of these.
-//!
-//! Not here: a single workload at its full rate, which is in the catalogue (`fifo-kills` and so on).
+//! Its suite has every plan but those in [`LEFT_OUT`]. Invariant, by a test: it makes each fault that any plan makes.
 
 use std::time::Duration;
 
@@ -29,14 +22,17 @@ pub(super) const OF_MESSAGES: &[Checker] = &[
 /// beside another message group that has been held up for a while.
 const LOAD_AFTER: Duration = Duration::from_secs(14);
 
-/// Drills without a fault of their own, and where that fault is made instead.
-const LEFT_OUT: &[(&str, &str)] = &[
+/// Plans without a fault of their own, and where that fault is made instead.
+pub(super) const LEFT_OUT: &[(&str, &str)] = &[
     ("nothing", "it breaks nothing"),
     ("administration", "kill-leader"),
     ("retried-sends", "kill-leader, pause-leader"),
     ("redelivery", "kill-leader"),
     ("features", "kill-leader, kill-all"),
-    ("delay-clock-jump", "clock-jump"),
+    ("kills", "kill-leader, kill-all"),
+    ("faults", "pause-leader, partitions, power-cut-all, rolling-restart"),
+    ("slow-restart", "rolling-restart"),
+    ("upgrade", "rolling-restart"),
     ("leader-kills", "kill-leader"),
     ("power-cuts", "power-cut-all"),
 ];
@@ -53,7 +49,7 @@ fn under_large_messages(drill: Drill) -> Drill {
     Drill { workloads: large_messages, broker_options, ..drill }
 }
 
-/// Drills that need more than another load.
+/// Plans that need more than this load.
 const OTHERWISE: &[(&str, Change)] = &[
     ("overload", |drill| Drill { workloads: messages_and_flood, ..drill }),
     ("churn", |drill| Drill { workloads: messages_and_churn, ..drill }),
@@ -69,25 +65,11 @@ const OTHERWISE: &[(&str, Change)] = &[
     }),
 ];
 
-/// The drill that makes the same faults under these workloads; absent if there is nothing in it.
-pub(super) fn under_messages(drill: &Drill) -> Option<Drill> {
-    if LEFT_OUT.iter().any(|(name, _)| *name == drill.name) {
-        return None;
-    }
-    // Leaked, like everything of the catalogue that is made once.
-    let about = format!("Under everything that messages can do: {}", drill.about);
-    let same = Drill {
-        name: format!("messages-{}", drill.name).leak(),
-        about: about.leak(),
-        broker_options: [drill.broker_options, SHORT_TRANSACTIONS].concat().leak(),
-        workloads: messages,
-        load_after: LOAD_AFTER,
-        requires: OF_MESSAGES,
-        faults_of: Some(drill.name),
-        ..*drill
-    };
-    let otherwise = OTHERWISE.iter().find(|(name, _)| *name == drill.name);
-    Some(otherwise.map_or(same, |(_, change)| change(same)))
+/// Gives `drill`, which is the plan of this name under this load, what else it needs.
+pub(super) fn adjusted(plan: &str, drill: Drill) -> Drill {
+    let drill = Drill { load_after: LOAD_AFTER, ..drill };
+    let otherwise = OTHERWISE.iter().find(|(name, _)| *name == plan);
+    otherwise.map_or(drill, |(_, change)| change(drill))
 }
 
 /// Each with less than it has when it is alone.
@@ -134,21 +116,20 @@ mod tests {
     use rand::SeedableRng;
     use rand_chacha::ChaCha8Rng;
 
-    use super::super::{all, find, suite};
+    use super::super::{PLANS, find, suite};
     use super::*;
 
-    fn faults(drills: &[&Drill]) -> BTreeSet<String> {
-        let plan = |drill: &&Drill| (drill.plan)(&mut ChaCha8Rng::seed_from_u64(1));
+    fn faults(drills: &[Drill]) -> BTreeSet<String> {
+        let plan = |drill: &Drill| (drill.plan)(&mut ChaCha8Rng::seed_from_u64(1));
         drills.iter().flat_map(plan).map(|step| step.fault.name()).collect()
     }
 
     #[test]
     fn every_fault_is_made_under_messages() {
-        let every: Vec<&Drill> = all().iter().collect();
         let under_messages = suite("messages").expect("a suite");
-        assert_eq!(faults(&under_messages), faults(&every));
+        assert_eq!(faults(&under_messages), faults(PLANS));
         for drill in under_messages {
-            let names: Vec<_> = (drill.workloads)().iter().map(|it| it.name()).collect();
+            let names: Vec<_> = drill.all_workloads().iter().map(|it| it.name()).collect();
             for name in ["fifo", "delay", "transactions", "pull", "dead-letters"] {
                 assert!(names.contains(&name), "{} lacks {name}", drill.name);
             }
@@ -163,21 +144,8 @@ mod tests {
         for (name, elsewhere) in LEFT_OUT {
             let left_out = find(name).unwrap_or_else(|| panic!("there is no drill {name}"));
             let others = elsewhere.split(", ").filter_map(|name| find(&format!("messages-{name}")));
-            let others: Vec<&Drill> = others.collect();
+            let others: Vec<Drill> = others.collect();
             assert!(faults(&[left_out]).is_subset(&faults(&others)), "{name}");
         }
-    }
-
-    #[test]
-    fn suites_have_what_they_name() {
-        assert!(suite("other").is_none());
-        let names = |name| -> Vec<&str> {
-            suite(name).expect("a suite").iter().map(|drill| drill.name).collect()
-        };
-        let ci = names("ci");
-        assert!(ci.contains(&"messages-lagging-node") && !ci.contains(&"messages-kill-leader"));
-        assert!(ci.contains(&"features") && !ci.contains(&"leader-kills"));
-        let different: BTreeSet<&str> = all().iter().map(|drill| drill.name).collect();
-        assert_eq!(different.len(), all().len(), "a name twice");
     }
 }

@@ -1,17 +1,19 @@
 //! Drills: a cluster, workloads, a plan of faults, and what is expected of it.
 
 mod catalog;
-mod combined;
-mod faults;
+mod loads;
 mod messages;
 mod parts;
+mod plans;
 mod run;
 
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
 
-pub use self::catalog::{all, find, suite};
+pub use self::catalog::{find, suite};
+pub use self::loads::{Load, loads};
+pub use self::plans::PLANS;
 pub(crate) use self::run::subject;
 pub use self::run::{Options, directory, prepare, run};
 use crate::check::{Checker, Expectations};
@@ -20,7 +22,7 @@ use crate::driver::Client;
 use crate::fault::Fault;
 use crate::load::Workload;
 
-/// One drill, before a seed is chosen.
+/// A plan of faults under a load, before a seed is chosen.
 #[derive(Clone, Copy)]
 pub struct Drill {
     /// Its name, as in `chaos list`.
@@ -35,6 +37,10 @@ pub struct Drill {
     pub broker_options: &'static [&'static str],
     /// What applications do meanwhile.
     pub workloads: fn() -> Vec<Box<dyn Workload>>,
+    /// Whether its faults need these workloads, so that another load runs beside them.
+    pub keeps_load: bool,
+    /// Those of that other load.
+    pub further_workloads: fn() -> Vec<Box<dyn Workload>>,
     /// The faults, one after the other. All chance comes from the argument.
     pub plan: fn(&mut ChaCha8Rng) -> Vec<Step>,
     /// How long the load continues after the last fault, when everything is mended.
@@ -43,8 +49,8 @@ pub struct Drill {
     pub requires: &'static [Checker],
     /// What else the checkers are to demand.
     pub expect: fn() -> Expectations,
-    /// The drill whose faults it makes, under another load.
-    pub faults_of: Option<&'static str>,
+    /// Whether queues have an order to keep.
+    pub is_ordered: bool,
 }
 
 impl Drill {
@@ -53,7 +59,16 @@ impl Drill {
         let replicas = (1..=self.size.brokers).map(|id| format!("broker-{id}")).collect();
         let mut expect = Expectations { replicas, ..(self.expect)() };
         expect.required.extend(self.requires);
+        expect.skipped.extend((!self.is_ordered).then_some(Checker::Order));
         expect
+    }
+
+    /// Its workloads, and the further ones that have other names.
+    fn all_workloads(&self) -> Vec<Box<dyn Workload>> {
+        let (mut own, mut further) = ((self.workloads)(), (self.further_workloads)());
+        further.retain(|further| own.iter().all(|own| own.name() != further.name()));
+        own.extend(further);
+        own
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::Step;
-use crate::check::{Checker, Expectations};
+use crate::check::Expectations;
 use crate::fault::Fault;
 use crate::judged;
 use crate::load::{Admin, Queue, Workload};
@@ -70,11 +70,6 @@ pub(super) fn silent_failure() -> Expectations {
 /// the next attempt: that is a limit of speed.
 pub(super) fn refused_in_time() -> Expectations {
     Expectations { sends_may_fail: judged(()).is_none(), ..silent_failure() }
-}
-
-/// As `expect`, and nothing is delivered as soon as it is sent, so that queues have no order to keep.
-pub(super) fn unordered(expect: Expectations) -> Expectations {
-    Expectations { skipped: [Checker::Order].into(), ..expect }
 }
 
 /// For a while nothing can be acknowledged.

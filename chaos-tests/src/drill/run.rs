@@ -102,7 +102,7 @@ struct Stages<'a> {
 
 impl Stages<'_> {
     async fn run(&self, field: &mut Field) -> anyhow::Result<()> {
-        let workloads = (self.drill.workloads)();
+        let workloads = self.drill.all_workloads();
         let topics: Vec<String> = workloads.iter().flat_map(|it| it.topics()).collect();
         let groups: Vec<String> = workloads.iter().flat_map(|it| it.groups()).collect();
         self.make(field, &workloads).await?;
@@ -252,7 +252,7 @@ fn finding(checker: &str, verdict: Verdict, texts: Vec<String>, note: &str) -> F
 /// # Errors
 /// It cannot be built here: nothing can be said about the drill.
 pub fn prepare(drill: &Drill) -> anyhow::Result<()> {
-    (drill.workloads)().iter().try_for_each(|workload| workload.prepare())
+    drill.all_workloads().iter().try_for_each(|workload| workload.prepare())
 }
 
 /// What `raftmq --version` says.

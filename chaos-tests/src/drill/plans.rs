@@ -1,4 +1,4 @@
-//! Each fault, most of them under a plain queue.
+//! Plans of faults, each with a load of its own: a plain queue for most.
 
 use std::time::Duration;
 
@@ -9,34 +9,36 @@ use rand_chacha::ChaCha8Rng;
 use super::messages::{OF_MESSAGES, messages};
 use super::parts::{
     SHORT_LOG, SHORT_TRANSACTIONS, available, calm, consumed_queue, interrupted, queue_and_admin,
-    settled, silent_failure, step, unnoticed, unordered,
+    settled, silent_failure, step, unnoticed,
 };
 use super::{Drill, Need};
 use crate::check::{Checker, Expectations};
 use crate::cluster::Size;
 use crate::driver::Client;
 use crate::fault::{Clock, Cut, Door, Fault, Interruption, Loss, Sickness, Target, Trouble};
-use crate::load::{Churn, Delay, Fifo, Flood, Official, Queue, Redelivery, Retried};
+use crate::load::{Churn, Fifo, Flood, Official, Queue, Redelivery, Retried};
 
 const THREE: Size = Size { name_servers: 2, brokers: 3 };
 const FIVE: Size = Size { name_servers: 2, brokers: 5 };
 
-pub(super) const NOTHING: Drill = Drill {
+const NOTHING: Drill = Drill {
     name: "nothing",
     about: "No fault at all: the baseline, and what the harness itself costs.",
     size: THREE,
     needs: &[],
     broker_options: &[],
     workloads: || vec![Box::new(Queue::default())],
+    keeps_load: false,
+    further_workloads: Vec::new,
     plan: |_| Vec::new(),
     load_after: Duration::from_secs(3),
     requires: &[],
     expect: calm,
-    faults_of: None,
+    is_ordered: true,
 };
 
 /// `make upgrade`. In no suite, since it needs the path of an earlier version.
-pub(super) const UPGRADE: Drill = Drill {
+const UPGRADE: Drill = Drill {
     name: "upgrade",
     about: "Each broker goes back to the version in RAFTMQ_OLD, and then up to this one, under official \
             clients of both protocols: no send fails.",
@@ -52,7 +54,8 @@ pub(super) const UPGRADE: Drill = Drill {
     ..NOTHING
 };
 
-pub(super) const DRILLS: &[Drill] = &[
+/// Every plan, in the order of `chaos list`.
+pub const PLANS: &[Drill] = &[
     NOTHING,
     Drill {
         name: "kill-leader",
@@ -99,6 +102,7 @@ pub(super) const DRILLS: &[Drill] = &[
         name: "administration",
         about: "Topics and groups are made and deleted while leaders die: each is one register.",
         workloads: queue_and_admin,
+        keeps_load: true,
         plan: |_| vec![step(Fault::Kill(Target::Leader), 1.5, 3.0); 4],
         expect: available,
         ..NOTHING
@@ -111,6 +115,7 @@ pub(super) const DRILLS: &[Drill] = &[
             let churn = Churn { topic: queue.topic.clone() };
             vec![Box::new(queue), Box::new(churn)]
         },
+        keeps_load: true,
         plan: |_| vec![step(Fault::Kill(Target::Leader), 1.5, 4.0); 3],
         expect: available,
         ..NOTHING
@@ -137,6 +142,14 @@ pub(super) const DRILLS: &[Drill] = &[
         expect: available,
         ..NOTHING
     },
+    Drill {
+        name: "slow-restart",
+        about: "Each broker is restarted, and away for long enough to leave the routes: no send fails.",
+        plan: |_| vec![step(Fault::SlowRollingRestart, 0.0, 3.0)],
+        expect: unnoticed,
+        ..NOTHING
+    },
+    UPGRADE,
     Drill {
         name: "restart-storm",
         about: "Random brokers are killed every second or two.",
@@ -272,6 +285,7 @@ pub(super) const DRILLS: &[Drill] = &[
         about: "A follower is away for longer than the log reaches back, gets a snapshot, and leads.",
         broker_options: SHORT_LOG,
         workloads: || vec![Box::new(Queue { body_bytes: 2048, ..Queue::default() })],
+        keeps_load: true,
         // It leads for longer than what was handed out before stays invisible: it needs the bodies.
         plan: |_| vec![step(Fault::Lag, 14.0, 12.0)],
         expect: available,
@@ -325,6 +339,7 @@ pub(super) const DRILLS: &[Drill] = &[
                 acknowledged, and with room messages are taken again.",
         needs: &[Need::Volumes],
         workloads: consumed_queue,
+        keeps_load: true,
         plan: |_| vec![step(Fault::FullDisks, 5.0, 4.0)],
         expect: interrupted,
         ..NOTHING
@@ -339,6 +354,7 @@ pub(super) const DRILLS: &[Drill] = &[
         workloads: || {
             vec![Box::new(Queue { body_bytes: 16 << 10, abandon: 0.0, ..Queue::default() })]
         },
+        keeps_load: true,
         plan: |_| vec![step(Fault::TightDisks, 25.0, 2.0)],
         expect: available,
         ..NOTHING
@@ -349,7 +365,7 @@ pub(super) const DRILLS: &[Drill] = &[
         needs: &[Need::Shim],
         plan: |_| {
             let clocks = [Clock::JumpAhead, Clock::JumpBack, Clock::Fast, Clock::Slow];
-            clocks.map(|clock| step(Fault::WrongClock(clock), 4.0, 2.0)).into()
+            clocks.map(|clock| step(Fault::WrongClock(clock), 5.0, 2.0)).into()
         },
         expect: available,
         ..NOTHING
@@ -389,6 +405,7 @@ pub(super) const DRILLS: &[Drill] = &[
         needs: &[Need::Network],
         broker_options: SHORT_LOG,
         workloads: consumed_queue,
+        keeps_load: true,
         plan: |_| vec![step(Fault::InterruptedSnapshot(Interruption::Receiver), 13.0, 4.0)],
         expect: available,
         ..NOTHING
@@ -399,6 +416,7 @@ pub(super) const DRILLS: &[Drill] = &[
         needs: &[Need::Network],
         broker_options: SHORT_LOG,
         workloads: consumed_queue,
+        keeps_load: true,
         plan: |_| vec![step(Fault::InterruptedSnapshot(Interruption::Sender), 13.0, 4.0)],
         expect: interrupted,
         ..NOTHING
@@ -409,6 +427,7 @@ pub(super) const DRILLS: &[Drill] = &[
         needs: &[Need::Network],
         broker_options: SHORT_LOG,
         workloads: consumed_queue,
+        keeps_load: true,
         plan: |_| vec![step(Fault::InterruptedSnapshot(Interruption::Link), 13.0, 4.0)],
         expect: available,
         ..NOTHING
@@ -417,6 +436,7 @@ pub(super) const DRILLS: &[Drill] = &[
         name: "overload",
         about: "Thirty times the usual rate for a while: refused or slow, nothing acknowledged is lost.",
         workloads: || vec![Box::new(Queue::default()), Box::new(Flood)],
+        keeps_load: true,
         plan: |_| vec![step(Fault::Overload, 4.0, 8.0); 2],
         // All is as before soon after.
         expect: || Expectations { settling_max_ms: Some(6000), ..available() },
@@ -456,6 +476,7 @@ pub(super) const DRILLS: &[Drill] = &[
         about: "Sends are repeated with their message id, at once, later, at the same time, while \
                 leaders die and stand still: each is stored once and always answered the same.",
         workloads: || vec![Box::new(Retried)],
+        keeps_load: true,
         plan: |_| {
             let mut plan = vec![step(Fault::Kill(Target::Leader), 1.5, 4.0); 3];
             plan.push(step(Fault::Pause(Target::Leader), 6.0, 3.0));
@@ -469,6 +490,7 @@ pub(super) const DRILLS: &[Drill] = &[
         about: "Consumers keep messages, give them back and ask for more time while leaders die: \
                 none comes early, each comes again, and is counted.",
         workloads: || vec![Box::new(Redelivery)],
+        keeps_load: true,
         plan: |_| vec![step(Fault::Kill(Target::Leader), 1.5, 8.0); 3],
         expect: available,
         ..NOTHING
@@ -490,17 +512,32 @@ pub(super) const DRILLS: &[Drill] = &[
         ..NOTHING
     },
     Drill {
-        name: "delay-clock-jump",
-        about: "The leader's wall clock jumps by an hour, runs fast and slow, while delayed messages \
-                wait, some for an hour: none is early, and none stays away.",
-        needs: &[Need::Shim],
-        workloads: || vec![Box::new(Delay::default())],
+        name: "kills",
+        about: "Leaders, then all brokers, are killed.",
+        // After the first there is time enough to see that nothing is held up.
         plan: |_| {
-            let clocks = [Clock::JumpAhead, Clock::JumpBack, Clock::Fast, Clock::Slow];
-            clocks.map(|clock| step(Fault::WrongClock(clock), 5.0, 2.0)).into()
+            vec![
+                step(Fault::Kill(Target::Leader), 1.5, 15.0),
+                step(Fault::Kill(Target::All), 0.5, 5.0),
+                step(Fault::Kill(Target::Leader), 1.5, 4.0),
+            ]
         },
-        requires: &[Checker::Delays],
-        expect: || unordered(available()),
+        expect: interrupted,
+        ..NOTHING
+    },
+    Drill {
+        name: "faults",
+        about: "The leader stands still and is cut off, all lose their power, and each is restarted.",
+        needs: &[Need::Network, Need::Volumes],
+        plan: |_| {
+            vec![
+                step(Fault::Pause(Target::Leader), 6.0, 15.0),
+                step(Fault::Partition(Cut::LeaderFromPeers), 6.0, 4.0),
+                step(Fault::PowerCut(Target::All), 0.3, 5.0),
+                step(Fault::RollingRestart, 0.0, 3.0),
+            ]
+        },
+        expect: interrupted,
         ..NOTHING
     },
     Drill {
