@@ -4,6 +4,7 @@
 
 mod lag;
 mod not_writable;
+mod silent;
 mod slow;
 
 use std::time::Duration;
@@ -86,11 +87,17 @@ pub struct Cause {
 pub async fn run(args: WhyArgs) -> Result<(), Failure> {
     let admin = args.admin.admin();
     let cause = match args.verb {
-        Verb::Lag { group } => lag::judge(&of_group(&admin, group).await?),
+        Verb::Lag { group } => {
+            let silent = of_name_servers(&admin, args.endpoint.endpoints()).await;
+            silent::judge(&silent, lag::judge(&of_group(&admin, group).await?))
+        }
         Verb::NotWritable { topic } => {
             not_writable::judge(&of_topic(&admin, args.endpoint.endpoints(), topic).await?)
         }
-        Verb::Slow => slow::judge(&of_sends(&admin).await?),
+        Verb::Slow => {
+            let silent = of_name_servers(&admin, args.endpoint.endpoints()).await;
+            silent::judge(&silent, slow::judge(&of_sends(&admin).await?))
+        }
     };
     args.output.print(&cause, text)
 }
@@ -99,6 +106,28 @@ fn text(cause: &Cause) -> String {
     let Cause { cause, next, figures } = cause;
     let figures: String = figures.iter().map(|figure| format!("  {figure}\n")).collect();
     format!("{cause}\nnext: {next}\n\nfigures:\n{figures}")
+}
+
+/// Only name servers remember a broker group that is down. Nothing when one group was chosen.
+async fn of_name_servers(admin: &Admin, endpoints: Vec<String>) -> silent::Figures {
+    let mut figures = silent::Figures::default();
+    if admin.broker_group().is_some() {
+        return figures;
+    }
+    let answers = endpoints.into_iter().map(async |endpoint| {
+        let answer = probe::broker_groups(&endpoint).await;
+        (endpoint, answer)
+    });
+    for (endpoint, answer) in join_all(answers).await {
+        let Ok(Some((routes, silent))) = answer else { continue };
+        figures.heard.extend(routes.into_iter().map(|route| route.group));
+        figures.silent.extend(silent.into_iter().map(|name| (name, endpoint.clone())));
+    }
+    if !figures.silent.is_empty() {
+        let answering = broker_groups(admin).await.unwrap_or_default();
+        figures.heard.extend(answering.into_iter().map(|it| it.group));
+    }
+    figures
 }
 
 /// In the broker group in which it is behind most.

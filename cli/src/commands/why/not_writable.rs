@@ -14,6 +14,9 @@ use raftmq_proto::v2::MessageType;
 use super::Cause;
 use crate::commands::cluster;
 
+/// The default of `--endpoint`. Nobody need answer there.
+const DEFAULT_ENDPOINT: &str = "127.0.0.1:8081";
+
 /// A topic, looked at twice.
 #[derive(Debug)]
 pub struct Figures {
@@ -102,7 +105,6 @@ fn find(figures: &Figures, rate: f64) -> (String, String) {
     if !described.refused.is_empty() {
         return (format!("no message is taken: {}", described.refused), status);
     }
-    // Whether somebody answers at all may only be known where clients run.
     let refused = figures.routes.iter().find_map(|(endpoint, route)| match route {
         // That is about whoever asks, not about other clients.
         Err(CallError::Refused { code: Code::Unauthorized, .. }) => None,
@@ -132,6 +134,12 @@ fn find(figures: &Figures, rate: f64) -> (String, String) {
             format!("raftmq topic update {word} --lite-topics {}", most.saturating_mul(2)),
         );
     }
+    if let Some(endpoints) = unanswered(figures) {
+        return (
+            format!("no name server or broker answers from here at {endpoints}"),
+            format!("raftmq doctor --endpoint {endpoints}"),
+        );
+    }
     let types = topic.message_types().map(|kind| kind.as_str_name().to_lowercase());
     let types = types.collect::<Vec<_>>().join(", ");
     let only = match topic.message_types().eq([MessageType::Normal]) {
@@ -148,6 +156,15 @@ fn find(figures: &Figures, rate: f64) -> (String, String) {
         format!("{name} takes messages of type {types}{rate}; {only}"),
         format!("raftmq topic describe {word}"),
     )
+}
+
+/// The endpoints that were given, if none of them answers.
+fn unanswered(figures: &Figures) -> Option<String> {
+    let mut routes = figures.routes.iter();
+    let any_answers = routes.any(|(_, it)| matches!(it, Ok(()) | Err(CallError::Refused { .. })));
+    let endpoints: Vec<&str> = figures.routes.iter().map(|(it, _)| it.as_str()).collect();
+    let endpoints = endpoints.join(",");
+    (!any_answers && !endpoints.is_empty() && endpoints != DEFAULT_ENDPOINT).then_some(endpoints)
 }
 
 #[cfg(test)]
@@ -229,8 +246,24 @@ mod tests {
             after(|it| it.routes[0].1 = Err(no_route(Code::Unauthorized))),
             "raftmq topic describe orders"
         );
-        let refused = || CallError::Connect { address: "ns:8081".to_owned(), cause: String::new() };
-        assert_eq!(after(|it| it.routes[0].1 = Err(refused())), "raftmq topic describe orders");
+    }
+
+    #[test]
+    fn endpoints_that_were_given_must_answer() {
+        let silent = |endpoint: &str| -> (String, Result<(), CallError>) {
+            let error = CallError::Connect { address: endpoint.to_owned(), cause: String::new() };
+            (endpoint.to_owned(), Err(error))
+        };
+        assert_eq!(
+            after(|it| it.routes = vec![silent("a:1"), silent("b:1")]),
+            "raftmq doctor --endpoint a:1,b:1"
+        );
+        // Clients try the next one.
+        assert_eq!(after(|it| it.routes.push(silent("a:1"))), "raftmq topic describe orders");
+        assert_eq!(
+            after(|it| it.routes = vec![silent(DEFAULT_ENDPOINT)]),
+            "raftmq topic describe orders"
+        );
     }
 
     #[test]

@@ -115,6 +115,13 @@ fn find(figures: &Figures) -> (String, String) {
             format!("ping {host}"),
         );
     }
+    if figures.from_here.is_none() {
+        let address = &leader.client_address;
+        return (
+            format!("node {leader_id}, which leads, cannot be reached from here at {address}"),
+            "raftmq doctor".to_owned(),
+        );
+    }
     (
         "disks, nodes and network answer quickly now; measure sends themselves".to_owned(),
         "raftmq bench send --rate 100 --seconds 10".to_owned(),
@@ -177,6 +184,13 @@ mod tests {
         assert_eq!(judge(&figures).next, "ping broker-2");
         figures.broker_group.members[0].status.as_mut().unwrap().applied_index = 1_000;
         assert_eq!(judge(&figures).next, "raftmq cluster transfer-leader --broker-group broker-b");
+    }
+
+    #[test]
+    fn a_leader_that_cannot_be_reached_is_not_called_quick() {
+        let found = judge(&Figures { from_here: None, ..recorded([3, 4, 5]) });
+        assert!(found.cause.ends_with("cannot be reached from here at broker-1:8081"), "{found:?}");
+        assert_eq!(found.next, "raftmq doctor");
     }
 
     #[test]
