@@ -126,12 +126,15 @@ impl DrainView {
 
 fn waits_for(left: &DrainView) -> String {
     if let Some(BacklogView { consumer_group, topic, count }) = left.backlogs.first() {
-        let who = match consumer_group.is_empty() {
-            true => "any consumer group".to_owned(),
-            false => format!("consumer group {consumer_group}"),
-        };
+        if consumer_group.is_empty() {
+            return format!(
+                "nobody reads {count} messages of topic {topic}: consume them, or delete it in the whole cluster \
+                 with `raftmq topic delete {}`",
+                names::quoted(topic)
+            );
+        }
         return format!(
-            "{} messages are not consumed, {count} of them by {who} in topic {topic}",
+            "{} messages are not consumed, {count} of them by consumer group {consumer_group} in topic {topic}",
             left.unconsumed_count
         );
     }
@@ -166,4 +169,21 @@ fn text(left: &DrainView) -> String {
         ));
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_topic_that_nobody_reads_has_a_remedy() {
+        let told = |consumer_group: &str| {
+            let (consumer_group, topic) = (consumer_group.to_owned(), "logs".to_owned());
+            let backlogs = vec![Backlog { consumer_group, topic, count: 7 }];
+            let left = DrainBrokerGroupResponse { backlogs, ..DrainBrokerGroupResponse::default() };
+            waits_for(&DrainView::new("broker-b".to_owned(), left, false))
+        };
+        assert!(told("").ends_with("`raftmq topic delete logs`"));
+        assert!(told("readers").ends_with("by consumer group readers in topic logs"));
+    }
 }
