@@ -188,15 +188,20 @@ impl Objects {
     }
 
     /// Whether there is a file `name` of this size.
-    pub async fn has(&self, name: &str, bytes: u64) -> bool {
+    ///
+    /// # Errors
+    /// The store refuses to tell, or does not answer.
+    pub async fn has(&self, name: &str, bytes: u64) -> io::Result<bool> {
         match &self.kind {
-            Kind::Directory(root) => {
-                fs::metadata(root.join(name)).is_ok_and(|file| file.len() == bytes)
-            }
+            Kind::Directory(root) => match fs::metadata(root.join(name)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+                file => Ok(file?.len() == bytes),
+            },
             #[cfg(feature = "object-store")]
-            Kind::Bucket(store, root) => {
-                store.head(&join(root, name)).await.is_ok_and(|object| object.size == bytes)
-            }
+            Kind::Bucket(store, root) => match store.head(&join(root, name)).await {
+                Err(object_store::Error::NotFound { .. }) => Ok(false),
+                object => Ok(object?.size == bytes),
+            },
         }
     }
 
@@ -321,6 +326,17 @@ mod tests {
         objects.while_moving(slow).await.unwrap();
         let error = objects.while_moving(std::future::pending::<()>()).await.unwrap_err();
         assert!(error.to_string().contains("no progress"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_store_that_fails_does_not_say_that_a_file_is_missing() {
+        let directory = tempfile::tempdir().unwrap();
+        let objects = Objects::open(directory.path().to_str().unwrap()).unwrap();
+        objects.write("file", b"x").await.unwrap();
+        assert!(objects.has("file", 1).await.unwrap());
+        assert!(!objects.has("file", 2).await.unwrap());
+        assert!(!objects.has("other", 1).await.unwrap());
+        objects.has("file/below", 1).await.unwrap_err();
     }
 
     /// A request for all of it would take longer than any request may.

@@ -252,7 +252,7 @@ impl RemoteLog {
     async fn find(&self, segment: &wire::RemoteSegment) -> Result<(), String> {
         let (name, bytes) = (name_of(segment), segment.bytes);
         let find = move |objects: Arc<Objects>| async move {
-            match objects.has(&name, bytes).await {
+            match objects.has(&name, bytes).await? {
                 true => Ok(()),
                 false => {
                     let text = format!("this node does not see {name} with {bytes} bytes");

@@ -46,7 +46,7 @@ pub async fn create(admin: &Admin, store: &Store, mut meter: Meter) -> Result<Ma
     // Retention has deleted the others.
     log.retain(|part| part.last_index >= source.message_first_index);
     let mut there = 0;
-    while there < log.len() && store.has(&log[there].content).await {
+    while there < log.len() && store.has(&log[there].content).await? {
         transfer.meter.pass(log[there].content.bytes);
         there += 1;
     }

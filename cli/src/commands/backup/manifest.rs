@@ -100,7 +100,7 @@ impl Manifest {
         }
         let log = self.log.iter().map(|part| &part.content);
         for content in log.chain(self.snapshot.iter().map(|file| &file.content)) {
-            if !store.still_has(content).await {
+            if !store.still_has(content).await? {
                 let text = "files that were written a moment ago are gone: was the directory moved or unmounted?";
                 return Err(
                     Failure::new(Exit::Unavailable, text).hint("there is no new backup; try again")

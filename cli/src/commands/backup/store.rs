@@ -75,22 +75,23 @@ impl Store {
     /// Stores content, unless it is there.
     pub async fn put(&self, bytes: &[u8]) -> Result<Content, Failure> {
         let content = Content { md5: md5(bytes), bytes: bytes.len() as u64 };
-        if !self.has(&content).await {
+        // S3 refuses to tell some users that a file is missing. If the store fails, so does the write.
+        if !self.has(&content).await.unwrap_or(false) {
             self.write(&content.name(), bytes).await?;
         }
         Ok(content)
     }
 
     /// Whether content is there, undamaged. Object stores check that themselves, and to read from them costs money.
-    pub async fn has(&self, content: &Content) -> bool {
-        let is_there = self.0.has(&content.name(), content.bytes).await;
-        is_there && (self.is_bucket() || self.get(content).await.is_ok())
+    pub async fn has(&self, content: &Content) -> Result<bool, Failure> {
+        let is_there = self.finds(&content.name(), content.bytes).await?;
+        Ok(is_there && (self.is_bucket() || self.get(content).await.is_ok()))
     }
 
     /// Whether content that was there a moment ago still is. Only a directory can go away in between, with a share that is
     /// unmounted.
-    pub async fn still_has(&self, content: &Content) -> bool {
-        self.is_bucket() || self.0.has(&content.name(), content.bytes).await
+    pub async fn still_has(&self, content: &Content) -> Result<bool, Failure> {
+        Ok(self.is_bucket() || self.finds(&content.name(), content.bytes).await?)
     }
 
     /// Reads content back. A failure when it is not what was stored.
@@ -112,6 +113,10 @@ impl Store {
     /// Whether this is a URL, not a directory.
     fn is_bucket(&self) -> bool {
         self.0.place().contains("://")
+    }
+
+    async fn finds(&self, name: &str, bytes: u64) -> Result<bool, Failure> {
+        self.0.has(name, bytes).await.map_err(|error| self.failed("look for", name, &error))
     }
 
     async fn read(&self, name: &str) -> Result<Vec<u8>, Failure> {
