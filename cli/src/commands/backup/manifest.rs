@@ -85,14 +85,31 @@ impl Manifest {
         self.log.iter().map(|part| part.content.bytes).chain(snapshot).sum()
     }
 
+    /// The last entry that its state includes.
+    pub fn snapshot_index(&self) -> Option<u64> {
+        self.snapshot_id.rsplit('-').next()?.parse().ok()
+    }
+
+    /// Says which entries are missing between the state and the log. A node deletes them when a backup pauses for long.
+    pub fn hole(&self) -> Option<String> {
+        let (needed, first) = (self.snapshot_index()? + 1, self.log.first()?.first_index);
+        (first > needed).then(|| {
+            format!("entries {needed} to {} are neither in the snapshot nor in the log", first - 1)
+        })
+    }
+
     /// Completes the backup: from now on it exists.
     ///
     /// # Errors
     /// It cannot be written, or a file of it is gone; or the log does not reach the snapshot: the address of the node may
     /// have led to another one.
     pub async fn write(&self, store: &Store) -> Result<(), Failure> {
-        let snapshot = self.snapshot_id.rsplit('-').next().and_then(|index| index.parse().ok());
-        if snapshot > Some(self.last().last_index) {
+        if let Some(text) = self.hole() {
+            return Err(
+                Failure::new(Exit::Unavailable, text).hint("there is no new backup; try again")
+            );
+        }
+        if self.snapshot_index() > Some(self.last().last_index) {
             let text = "the log ends before the snapshot does: they may come from different nodes";
             return Err(Failure::new(Exit::Unavailable, text).hint(
                 "there is no new backup; try again, with the address of one node in --admin",
@@ -214,6 +231,19 @@ mod tests {
         assert!(name < manifest("1", 1_609_459_200_010).name());
         let odd = Manifest { broker_group: "a/b c%\u{e9}".to_owned(), ..manifest("1", 0) };
         assert!(odd.name().starts_with("a-b-c---1970"), "{}", odd.name());
+    }
+
+    #[tokio::test]
+    async fn a_log_that_begins_after_a_hole_makes_no_backup() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = Store::open(directory.path().to_str().unwrap()).unwrap();
+        let content = store.put(b"entries").await.unwrap();
+        let log = vec![LogPart { content, first_index: 5, last_index: 9, ..LogPart::default() }];
+        let mut backup = Manifest { log, snapshot_id: "1-3".to_owned(), ..manifest("1", 0) };
+        let refused = backup.write(&store).await.unwrap_err().to_string();
+        assert!(refused.contains("entries 4 to 4"), "{refused}");
+        backup.snapshot_id = "1-4".to_owned();
+        backup.write(&store).await.unwrap();
     }
 
     #[tokio::test]

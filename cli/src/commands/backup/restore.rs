@@ -114,6 +114,10 @@ impl Plan {
         directory: &Path,
         meter: Meter,
     ) -> Result<Restored, Failure> {
+        if let Some(hole) = self.base.as_ref().and_then(Manifest::hole) {
+            return Err(Failure::failed(format!("the backup is damaged: {hole}"))
+                .hint("make a new one with `raftmq backup create`"));
+        }
         let (restoration, restored) = self.fill(store, directory, meter).await?;
         let damaged = |error| Failure::failed(format!("the state cannot be read: {error}"));
         restoration.check().await.map_err(damaged)?;
