@@ -572,7 +572,11 @@ fn decode_send(body: Bytes, offset: usize) -> Result<Send, DecodeError> {
             1 => Release::At(time_ms),
             2 => Release::OnCommit(time_ms),
             newest @ 3..=4 => Release::Newest { key_hash: time_ms, deletes: newest == 4 },
-            other => return Err(DecodeError(format!("release {other} is not known"))),
+            other => {
+                return Err(DecodeError(format!(
+                    "release {other} is not known to {THIS_VERSION}: start the later version that wrote it"
+                )));
+            }
         };
         let key_count = rest.get_u8() as usize;
         if rest.len() < key_count * 8 + id_length + record_length {

@@ -379,9 +379,10 @@ fn judge(address: &str, status: &Status) -> Verdict {
     match status.code() {
         // Said by a server that has no leader to relay to: another node may know one.
         tonic::Code::Unavailable => Verdict::NotNow(message),
-        tonic::Code::Unimplemented => {
-            Verdict::TryNext("it answers, but it is not an admin port".to_owned())
-        }
+        tonic::Code::Unimplemented => Verdict::TryNext(format!(
+            "it answers, but does not know this call: it is not an admin port, or older than raftmq {} and needs an upgrade",
+            env!("CARGO_PKG_VERSION")
+        )),
         tonic::Code::DeadlineExceeded | tonic::Code::Cancelled | tonic::Code::Unknown => {
             Verdict::Final(AdminError::Unknown { address, message })
         }

@@ -42,6 +42,12 @@ pub struct Manifest {
     pub snapshot: Vec<SnapshotFile>,
 }
 
+/// What manifests of all formats have.
+#[derive(Deserialize)]
+struct Version {
+    format: u32,
+}
+
 /// Entries of the log, as frames back to back.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq, Serialize)]
 pub struct LogPart {
@@ -131,20 +137,21 @@ impl Manifest {
     }
 
     async fn read(store: &Store, name: &str) -> Result<Self, Failure> {
-        let damaged = |why: String| {
-            Failure::failed(format!("backup {name} is damaged: {why}"))
-                .hint(format!("to use the other backups there, move {name}.json to another place"))
-        };
+        let hint = || format!("to use the other backups there, move {name}.json to another place");
+        let damaged =
+            |why: String| Failure::failed(format!("backup {name} is damaged: {why}")).hint(hint());
         let text = store.manifest(name).await?;
+        let Version { format } =
+            serde_json::from_slice(&text).map_err(|error| damaged(error.to_string()))?;
+        if format != FORMAT {
+            let text = format!(
+                "backup {name} has format {format}, and raftmq {} reads {FORMAT}: use the version that made it",
+                env!("CARGO_PKG_VERSION")
+            );
+            return Err(Failure::failed(text).hint(hint()));
+        }
         let manifest: Self =
             serde_json::from_slice(&text).map_err(|error| damaged(error.to_string()))?;
-        if manifest.format != FORMAT {
-            return Err(Failure::failed(format!(
-                "backup {name} has format {}, and raftmq {} reads {FORMAT}: use the version that made it",
-                manifest.format,
-                env!("CARGO_PKG_VERSION")
-            )));
-        }
         let expected = &manifest.manifest_md5;
         let unsealed = String::from_utf8_lossy(&text).replacen(expected, NO_MD5, 1);
         match expected.is_empty() || md5(unsealed.as_bytes()) == *expected {
@@ -244,6 +251,15 @@ mod tests {
         assert!(refused.contains("entries 4 to 4"), "{refused}");
         backup.snapshot_id = "1-4".to_owned();
         backup.write(&store).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_backup_of_a_newer_version_is_not_called_damaged() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = Store::open(directory.path().to_str().unwrap()).unwrap();
+        store.complete("newer", br#"{"format": 99, "log": "other"}"#).await.unwrap();
+        let refused = all(&store).await.unwrap_err().to_string();
+        assert!(refused.contains("format 99") && refused.contains("move newer.json"), "{refused}");
     }
 
     #[tokio::test]
