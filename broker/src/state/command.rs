@@ -47,7 +47,8 @@ use raftmq_proto::raftmq as wire;
 
 const VERSION: u8 = 2;
 /// The last kind of command that each feature level has, from level 0 on. A release that adds kinds adds a level:
-/// no command is written before all nodes of the group have its level (docs/upgrades.md).
+/// no command is written before all nodes of the group have its level (docs/upgrades.md). Kinds 34 to 49 stay unused: they
+/// would count as level 1.
 const LAST_KINDS: [u8; 2] = [30, 50];
 /// The highest feature level that this version has.
 pub const FEATURE_LEVEL: u32 = LAST_KINDS.len() as u32 - 1;
@@ -683,6 +684,20 @@ mod tests {
         for command in [update, Command::Trim(wire::Trim::default())] {
             assert_eq!(encode(&command).changes, CHANGES_MAX);
         }
+    }
+
+    /// A new kind in an old level would be written while nodes run that end at it. Give it a new level, and a line here.
+    #[test]
+    fn each_feature_level_keeps_its_kinds() {
+        let mut levels = vec![Vec::new(); LAST_KINDS.len()];
+        for kind in 0..=u8::MAX {
+            let decoded = decode(kind, Bytes::new(), 0);
+            if !decoded.is_err_and(|error| error.0.starts_with("command kind")) {
+                let level = Encoded { kind, body: Bytes::new(), changes: 0 }.feature_level();
+                levels[level as usize].push(kind);
+            }
+        }
+        assert_eq!(levels, [Vec::from_iter(1..=30_u8), vec![31, 32, 33, 50]]);
     }
 
     #[test]
