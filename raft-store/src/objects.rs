@@ -20,6 +20,7 @@ use object_store::ObjectStoreExt as _;
 use raftmq_env::fs;
 use raftmq_env::fs::File;
 use raftmq_env::time;
+use raftmq_proto::raftmq as wire;
 
 use crate::files::create_directory;
 use crate::files::remove_file_if_there;
@@ -248,6 +249,16 @@ impl Objects {
             }
         }
     }
+}
+
+/// The name of the object with old entries of a log. Entries of one group with these indexes are always the same.
+pub fn name_of(segment: &wire::RemoteSegment) -> String {
+    let wire::RemoteSegment { group_id, first_index, next_index, .. } = segment;
+    format!("{}/{first_index:020}-{next_index:020}", folder_of(*group_id))
+}
+
+pub(crate) fn folder_of(group_id: u64) -> String {
+    format!("{group_id:016x}")
 }
 
 fn names_in(directory: &Path) -> io::Result<Vec<String>> {

@@ -23,6 +23,7 @@ use crate::commit_log::inspect::Inspected;
 use crate::files;
 use crate::group;
 use crate::snapshot::SnapshotDirectory;
+use crate::state;
 use crate::types;
 use crate::types::NodeId;
 use raftmq_env::fs;
@@ -240,6 +241,18 @@ impl Restoration {
             Some(current) => self.snapshots.check(&current.snapshot),
             None => Err(io::Error::other("the snapshot is not whole")),
         }
+    }
+
+    /// The parts of the log that lie in the object store, as the snapshot has them. Call [`Self::check`] first.
+    ///
+    /// # Errors
+    /// The snapshot cannot be read.
+    pub fn remote_segments(&self) -> io::Result<Vec<wire::RemoteSegment>> {
+        let Some(current) = self.snapshots.current()? else { return Ok(Vec::new()) };
+        let tables = self.snapshots.prepare_tables(&current.snapshot)?;
+        let segments = state::remote_segments_in(&tables);
+        fs::remove_dir_all(tables)?;
+        segments
     }
 
     /// Requests that the first node that starts in the directory makes a new group of its data. For `origin` see

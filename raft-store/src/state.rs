@@ -331,6 +331,16 @@ fn decode_membership(value: Option<Vec<u8>>) -> io::Result<StoredMembership> {
     types::stored_membership_from_wire(stored)
 }
 
+/// All remote segments in the tables in `directory`, which nobody has open.
+pub(crate) fn remote_segments_in(directory: &Path) -> io::Result<Vec<wire::RemoteSegment>> {
+    let mut segments = Vec::new();
+    Tables::open(directory)?.scan(&remote_key(0), &remote_key(u64::MAX), |_, value| {
+        segments.push(decode_remote(value));
+        true
+    });
+    Ok(segments)
+}
+
 fn remote_key(first_index: u64) -> Vec<u8> {
     [REMOTE_PREFIX, &first_index.to_be_bytes()[..]].concat()
 }

@@ -96,6 +96,9 @@ enum Verb {
         /// Directory with room for the whole backup [default: the system's temporary directory]
         #[arg(long, value_name = "DIRECTORY")]
         scratch: Option<PathBuf>,
+        /// The tier_to of the broker group: check that old messages are there [default: only count their objects]
+        #[arg(long, value_name = "PLACE")]
+        tier_to: Option<String>,
     },
     /// Restore a backup into an empty data directory, for the first node of a new broker group
     Restore {
@@ -135,8 +138,9 @@ pub async fn run(args: BackupArgs) -> Result<(), Failure> {
             let backups = Vec::from_iter(backups.into_iter().map(BackupView::from));
             output.print(&backups, |backups| text(backups))
         }
-        Verb::Verify { at, choice, scratch } => {
+        Verb::Verify { at, choice, scratch, tier_to } => {
             let store = Store::open(&at.place)?;
+            let tier = tier_to.as_deref().map(Store::open).transpose()?;
             let backups = manifest::of_one_broker_group(&store, choice.backup.as_deref()).await?;
             let plan = Plan::new(&backups, u64::MAX)?;
             let name = format!("raftmq-verify-{}", std::process::id());
@@ -153,14 +157,18 @@ pub async fn run(args: BackupArgs) -> Result<(), Failure> {
                 }
             })?;
             let verified = tokio::select! {
-                verified = plan.verify(&store, &directory, meter) => verified,
+                verified = plan.verify(&store, tier.as_ref(), &directory, meter) => verified,
                 () = stop => Err(Failure::new(Exit::Unavailable, "interrupted before the end")),
             };
             // The check is done, whether or not the copy can be deleted.
             let _removed = std::fs::remove_dir_all(&directory);
-            output.print(&RestoredView::new(&backups, verified?, None), |view| {
-                format!("{} is intact, up to entry {}", view.backup, view.last_index)
-            })
+            let (restored, count) = verified?;
+            let view = VerifiedView {
+                restored: RestoredView::new(&backups, restored, None),
+                tiered_objects: count,
+                unchecked_objects: if tier.is_some() { 0 } else { count },
+            };
+            output.print(&view, VerifiedView::text)
         }
         Verb::Restore { at, choice, data_dir, until } => {
             let store = Store::open(&at.place)?;
@@ -308,6 +316,29 @@ impl RestoredView {
             last_written: output::time_ms(restored.last_written_ms),
             data_dir: data_dir.map(|directory| directory.display().to_string()),
         }
+    }
+}
+
+#[derive(Serialize)]
+struct VerifiedView {
+    #[serde(flatten)]
+    restored: RestoredView,
+    /// Objects of tiered storage with old messages, which the backup needs and does not contain.
+    tiered_objects: usize,
+    unchecked_objects: usize,
+}
+
+impl VerifiedView {
+    fn text(&self) -> String {
+        let objects = match (self.tiered_objects, self.unchecked_objects) {
+            (0, _) => String::new(),
+            (count, 0) => format!("\nAll {count} objects with its old messages are there."),
+            (_, count) => format!(
+                "\nIts old messages lie in {count} objects of tiered storage, which were not checked: add --tier-to PLACE."
+            ),
+        };
+        let RestoredView { backup, last_index, .. } = &self.restored;
+        format!("{backup} is intact, up to entry {last_index}{objects}")
     }
 }
 

@@ -126,6 +126,44 @@ fn an_interrupted_backup_is_none_the_next_copies_what_is_new_and_damage_is_found
 }
 
 #[test]
+fn verify_looks_for_old_messages_in_tiered_storage_or_says_that_it_did_not() {
+    let mut cluster = Cluster::new(1);
+    let (place, tier) = (place(&cluster), cluster.dir.path().join("tier"));
+    let tier_to = format!("--tier-to={}", tier.display());
+    let options = ["--segment-bytes=1048576", "--retention-interval-ms=200", "--tier-after-ms=0"];
+    cluster.options = options.map(str::to_owned).to_vec();
+    cluster.options.push(tier_to.clone());
+    cluster.run(0);
+    cluster.wait_for_voters(&[1]);
+    cluster.ok("topic create t");
+    while !tier.exists() {
+        cluster.fill(0);
+    }
+    let paths = |directory: &Path| {
+        Vec::from_iter(std::fs::read_dir(directory).unwrap().map(|item| item.unwrap().path()))
+    };
+    wait_for("closed segments are in the store only", || {
+        let mut segments = paths(&cluster.nodes[0].dir.join("log"));
+        segments.retain(|path| path.extension().is_some_and(|it| it == "log"));
+        (segments.len() == 1).then_some(())
+    });
+    cluster.ok(&format!("backup create {place}"));
+
+    let unchecked = cluster.ok(&format!("backup verify {place}"))["unchecked_objects"].clone();
+    assert!(unchecked.as_u64().unwrap() > 0);
+    let verify = format!("backup verify {place} {tier_to}");
+    let checked = cluster.ok(&verify);
+    assert_eq!(checked["tiered_objects"], unchecked);
+    assert_eq!(checked["unchecked_objects"], 0);
+    let first = paths(&paths(&tier)[0]).into_iter().min().unwrap();
+    std::fs::remove_file(&first).unwrap();
+    let lacking = cluster.cli(&verify);
+    assert_eq!(lacking.code(), 1);
+    let name = first.file_name().unwrap().to_str().unwrap();
+    assert!(lacking.err().contains(name), "{}", lacking.err());
+}
+
+#[test]
 fn a_group_comes_back_as_it_was_at_a_time() {
     let cluster = Cluster::start(1);
     let place = place(&cluster);

@@ -39,6 +39,8 @@ use crate::commit_log::format;
 use crate::commit_log::format::Frame;
 use crate::network::keep_to_rate;
 use crate::objects::Objects;
+use crate::objects::folder_of;
+use crate::objects::name_of;
 use crate::state::StateStore;
 
 /// Size of an object, unless one entry is larger. Reading one message fetches a whole object.
@@ -328,16 +330,6 @@ impl RemoteLog {
     fn place(&self) -> &str {
         self.objects.as_ref().map_or("an object store", |objects| objects.place())
     }
-}
-
-/// Entries of one group with these indexes are always the same.
-fn name_of(segment: &wire::RemoteSegment) -> String {
-    let wire::RemoteSegment { group_id, first_index, next_index, .. } = segment;
-    format!("{}/{first_index:020}-{next_index:020}", folder_of(*group_id))
-}
-
-fn folder_of(group_id: u64) -> String {
-    format!("{group_id:016x}")
 }
 
 /// Whether the group has not noted the object `name`, but others with all its entries: a leader wrote it, and was deposed.

@@ -4,8 +4,12 @@
 
 use std::path::Path;
 
+use raftmq_broker::command;
+use raftmq_broker::command::Command;
+use raftmq_proto::raftmq::NoteRemote;
 use raftmq_raft_store::commit_log::LogPosition;
 use raftmq_raft_store::commit_log::format;
+use raftmq_raft_store::commit_log::format::Frame;
 use raftmq_raft_store::offline::Restoration;
 
 use super::Meter;
@@ -93,7 +97,7 @@ impl Plan {
             failure.or_hint(format!("delete {}, and start over", directory.display()))
         };
         self.check_time(store).await?;
-        let filled = self.fill(store, directory, meter).await;
+        let filled = self.fill(store, directory, meter, |_| ()).await;
         let (restoration, restored) = filled.map_err(unfinished)?;
         let names = self.base.iter().map(Manifest::name).collect::<Vec<_>>();
         let origin = format!(
@@ -107,21 +111,40 @@ impl Plan {
         Ok(restored)
     }
 
-    /// Restores into the empty `directory`, and reads everything there.
+    /// Restores into the empty `directory`, and reads everything there. Also returns the number of objects of tiered storage
+    /// that the backup needs, and looks for them in `tier`.
     pub async fn verify(
         &self,
         store: &Store,
+        tier: Option<&Store>,
         directory: &Path,
         meter: Meter,
-    ) -> Result<Restored, Failure> {
+    ) -> Result<(Restored, usize), Failure> {
         if let Some(hole) = self.base.as_ref().and_then(Manifest::hole) {
             return Err(Failure::failed(format!("the backup is damaged: {hole}"))
                 .hint("make a new one with `raftmq backup create`"));
         }
-        let (restoration, restored) = self.fill(store, directory, meter).await?;
+        let snapshot_index = self.base.as_ref().and_then(Manifest::snapshot_index);
+        let mut notes = Vec::new();
+        let visit = |frame: &Frame| {
+            if Some(frame.index) > snapshot_index {
+                notes.extend(remote_notes(frame));
+            }
+        };
+        let (restoration, restored) = self.fill(store, directory, meter, visit).await?;
         let damaged = |error| Failure::failed(format!("the state cannot be read: {error}"));
         restoration.check().await.map_err(damaged)?;
-        Ok(restored)
+        let mut segments = restoration.remote_segments().map_err(damaged)?;
+        // As a node applies the entries after the snapshot.
+        for note in notes {
+            segments.retain(|segment| segment.first_index >= note.forget_before);
+            let end = segments.last().map_or(0, |last| last.next_index);
+            segments.extend(note.segment.filter(|segment| segment.first_index >= end));
+        }
+        if let Some(tier) = tier {
+            tier.check_tiered(&segments).await?;
+        }
+        Ok((restored, segments.len()))
     }
 
     /// Refuses a time before the first entry, when the group had nothing yet.
@@ -147,11 +170,13 @@ impl Plan {
         Ok(())
     }
 
+    /// Calls `visit` with each entry.
     async fn fill(
         &self,
         store: &Store,
         directory: &Path,
         mut meter: Meter,
+        mut visit: impl FnMut(&Frame),
     ) -> Result<(Restoration, Restored), Failure> {
         meter.expect(self.bytes());
         let restoration = Restoration::begin(directory).map_err(|error| {
@@ -177,6 +202,7 @@ impl Plan {
                     is_over = true;
                     break;
                 }
+                visit(&frame);
                 restored = Restored { last_index: frame.index, last_written_ms: written_ms };
                 frames.push((LogPosition { term: frame.term, index: frame.index }, raw));
             }
@@ -189,10 +215,19 @@ impl Plan {
     }
 }
 
+/// What an entry says about objects of tiered storage.
+fn remote_notes(frame: &Frame) -> Vec<NoteRemote> {
+    let decoded = manifest::written_ms(frame).and_then(|_| command::decode_entry(&frame.body).ok());
+    let commands = decoded.into_iter().flat_map(|(_, commands)| commands);
+    let notes = commands.filter_map(|command| match command {
+        Command::NoteRemote(note) => Some(note),
+        _ => None,
+    });
+    notes.collect()
+}
+
 #[cfg(test)]
 mod tests {
-    use raftmq_broker::command;
-
     use super::*;
 
     /// A backup whose parts of the log end with these entries, each written at ten times its index.

@@ -6,9 +6,12 @@
 use std::io;
 use std::path::Path;
 
+use futures::future::join_all;
 use md5::Digest as _;
 use md5::Md5;
+use raftmq_proto::raftmq::RemoteSegment;
 use raftmq_raft_store::objects::Objects;
+use raftmq_raft_store::objects::name_of;
 use serde::Deserialize;
 use serde::Serialize;
 
@@ -16,6 +19,8 @@ use crate::exit::Exit;
 use crate::exit::Failure;
 
 const MANIFEST: &str = ".json";
+/// Objects of tiered storage that are looked for at a time.
+const ASKED_TOGETHER: usize = 16;
 
 /// What a file holds.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq, Serialize)]
@@ -108,6 +113,31 @@ impl Store {
              another one with --backup",
             self.0.place()
         )))
+    }
+
+    /// Checks that this place, the `tier_to` of a group, has the objects of `segments` in their full length.
+    pub async fn check_tiered(&self, segments: &[RemoteSegment]) -> Result<(), Failure> {
+        let mut missing = Vec::new();
+        for some in segments.chunks(ASKED_TOGETHER) {
+            let names = Vec::from_iter(some.iter().map(name_of));
+            let asked = names.iter().zip(some).map(|(name, it)| self.finds(name, it.bytes));
+            for (name, found) in names.iter().zip(join_all(asked).await) {
+                if !found? {
+                    missing.push(name.clone());
+                }
+            }
+        }
+        let Some(first) = missing.first() else { return Ok(()) };
+        let text = format!(
+            "{} of the {} objects with old messages of the backup are missing in {} or have another size, the first is {first}",
+            missing.len(),
+            segments.len(),
+            self.0.place()
+        );
+        Err(Failure::failed(text).hint(
+            "a living group deletes them after retention_ms: bring them back from the versions that the store keeps, or make \
+             a new backup",
+        ))
     }
 
     /// Whether this is a URL, not a directory.
