@@ -67,6 +67,8 @@ const READ_TOGETHER: usize = 8;
 const EXPIRING_TRIMS_MAX: usize = 1000;
 /// Queues that are looked at while the state is locked.
 const LOOKED_AT_MAX: usize = 500;
+/// Source of the trouble that [`unreadable`] finds.
+const TROUBLE: &str = "retention";
 
 /// Runs until `stop`.
 pub(crate) async fn run(node: Node, stop: CancellationToken) {
@@ -76,7 +78,11 @@ pub(crate) async fn run(node: Node, stop: CancellationToken) {
             () = stop.cancelled() => return,
             () = next_round(&node, goes_on) => (),
         }
-        goes_on = node.leading_term().is_some() && decide(&node, &mut waiting).await;
+        let leads = node.leading_term().is_some();
+        goes_on = leads && decide(&node, &mut waiting).await;
+        if !leads {
+            node.raft.note_trouble(TROUBLE, String::new());
+        }
         if let Err(error) = delete_segments(&node).await {
             tracing::warn!(error, "retention could not delete old segments");
         }
@@ -130,6 +136,8 @@ async fn decide(node: &Node, waiting: &mut Waiting) -> bool {
         let in_use = node.reading(move |node| oldest_in_use(node, before, held_since_ms)).await;
         before_log_index = in_use.unwrap_or(0);
     }
+    let trouble = unreadable(node, before).await;
+    node.raft.note_trouble(TROUBLE, trouble.unwrap_or_default());
     if before_log_index > node.state.read().trimmed_before {
         tracing::info!(before_log_index, "retention deletes older messages");
         if node.raft.feature_level() >= 1 {
@@ -146,6 +154,32 @@ async fn decide(node: &Node, waiting: &mut Waiting) -> bool {
         }
     }
     goes_on
+}
+
+/// Says what to do if the first record that stays before this log index cannot be read in the object store: it is not carried
+/// then, and nothing after it is deleted.
+async fn unreadable(node: &Node, before: u64) -> Option<String> {
+    if before == 0 || node.raft.store().remote_end() == 0 {
+        return None;
+    }
+    let find = move |node: &Node| {
+        let (store, mut first) = (node.raft.store(), None);
+        state::timers_in_log(store, 0..before, |timer| {
+            first = state::timer(store, &timer);
+            first.is_none()
+        });
+        first.map(|(record, entry)| (record.topic_id, entry.record()))
+    };
+    let (topic_id, place) = node.reading(find).await??;
+    let read = node.raft.read_records(vec![place]).await;
+    if !matches!(read.first(), Some(Err(ReadError::Remote(_)))) {
+        return None;
+    }
+    let name = node.state.read().topics.get(&topic_id)?.record.name.clone();
+    Some(format!(
+        "retention is held up, since a message that topic {name} keeps cannot be read in the object store: bring the object \
+         back, or delete the topic if it is lost for good (docs/tiered-storage.md)"
+    ))
 }
 
 /// Proposes for a few queues at a time that everything goes that came into them before this log index. That leaves next to
@@ -425,8 +459,12 @@ pub(super) async fn carry(
         let places = timers.iter().map(|(_, place)| *place).collect();
         let records = timers.into_iter().zip(node.raft.read_records(places).await);
         let records: Vec<_> = records
-            .filter_map(|((timer, _), record)| match record {
+            .filter_map(|((timer, place), record)| match record {
                 Ok(record) => Some(Carried { timer, record, record_offset: 0 }),
+                // Its topic is gone, so it needs no object.
+                Err(ReadError::Remote(_)) if place.length == 0 => {
+                    Some(Carried { timer, record: Default::default(), record_offset: 0 })
+                }
                 // The node reports it as trouble, once for all messages.
                 Err(ReadError::Remote(_)) => None,
                 Err(error) => {

@@ -245,6 +245,45 @@ async fn a_new_leader_deletes_objects_that_the_group_does_not_use() {
     receive_all(&cluster, "t", "g", 20).await;
 }
 
+/// As in a group from a backup whose oldest objects the living group has deleted.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_object_that_holds_up_retention_is_reported_until_its_topic_is_deleted() {
+    let directory = tempfile::tempdir().unwrap();
+    let place = directory.path().join("store");
+    let mut cluster = Cluster::start_with(1, |config| tiered(config, &place)).await;
+    cluster.create("t", "g").await;
+    let table =
+        wire::CreateTopicRequest { name: "table".into(), compacted: true, ..Default::default() };
+    cluster.admin(0).await.create_topic(table).await.unwrap();
+    let mut row = message("table", "row", "x");
+    row.system_properties.as_mut().unwrap().keys = vec!["key".into()];
+    let sent = cluster::send(&mut cluster.client(0).await, vec![row]).await;
+    assert_eq!(code(&sent.status), Code::Ok);
+    send(&cluster, "t", 20).await;
+    wait_for("closed segments are in the store only", async || {
+        objects(&place).len() >= 2 && has_moved_all(&cluster, 0)
+    })
+    .await;
+
+    cluster.stop_node(0).await;
+    let old = objects(&place);
+    std::fs::remove_file(old.first().unwrap()).unwrap();
+    cluster.configs[0].retention = Duration::from_secs(2);
+    cluster.start_node(0).await;
+    wait_for("the topic is named", async || {
+        cluster.status(0).await.iter().any(|it| it.trouble.contains("topic table"))
+    })
+    .await;
+    let delete = wire::DeleteTopicRequest { name: "table".into() };
+    cluster.admin(0).await.delete_topic(delete).await.unwrap();
+    wait_for("retention goes on", async || {
+        let statuses = cluster.status(0).await;
+        objects(&place).is_disjoint(&old)
+            && !statuses.iter().any(|it| it.trouble.contains("topic table"))
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn retention_deletes_messages_in_the_store_but_the_newest_of_each_key() {
     let directory = tempfile::tempdir().unwrap();

@@ -257,7 +257,10 @@ impl RemoteLog {
             match objects.has(&name, bytes).await? {
                 true => Ok(()),
                 false => {
-                    let text = format!("this node does not see {name} with {bytes} bytes");
+                    let text = format!(
+                        "this node does not see {name} with {bytes} bytes: mount the place, or bring the object back \
+                         (docs/tiered-storage.md)"
+                    );
                     Err(io::Error::other(text))
                 }
             }
