@@ -234,6 +234,11 @@ fn the_node_that_is_left_begins_a_new_group_and_others_join_it() {
     assert_ne!(new_id, old_id);
     let origin = std::fs::read_to_string(Path::new(&data).join(format!("group-{new_id}")));
     assert!(origin.unwrap().contains(&old_id));
+    wait_for("the audit log has it", || {
+        let words = ["audit", "raftmq cluster recover", old_id.as_str(), new_id.as_str()];
+        let log = cluster.nodes[2].log();
+        log.lines().any(|line| words.iter().all(|word| line.contains(*word))).then_some(())
+    });
     for node in [0, 1] {
         cluster.run(node);
         wait_for("the emptied node answers", || cluster.status_of(node));

@@ -13,6 +13,7 @@ use clap::Args;
 use futures::future::join_all;
 use raftmq_broker::command;
 use raftmq_proto::names;
+use raftmq_raft_store::commit_log::inspect::Damage;
 use raftmq_raft_store::offline::Survivor;
 use serde::Serialize;
 
@@ -147,9 +148,17 @@ impl From<&Survivor> for NodeView {
                 Some(time_ms) => output::time_ms(time_ms),
                 None => String::new(),
             },
-            damages: damages.map(|it| format!("{}: {}", it.path.display(), it.what)).collect(),
+            damages: damages.map(damage_text).collect(),
         }
     }
+}
+
+fn damage_text(damage: &Damage) -> String {
+    let rest = match damage.rest_bytes {
+        0 => String::new(),
+        bytes => format!(", and up to {bytes} bytes from there to the end of the file are lost"),
+    };
+    format!("{}: {}{rest}", damage.path.display(), damage.what)
 }
 
 fn text(view: &View) -> String {
@@ -192,6 +201,15 @@ fn text(view: &View) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn damage_says_how_much_is_lost_with_it() {
+        let told = |rest_bytes| {
+            damage_text(&Damage { path: "a".into(), offset: 9, rest_bytes, what: "bad".into() })
+        };
+        assert_eq!(told(0), "a: bad");
+        assert!(told(700).contains("700 bytes"), "{}", told(700));
+    }
 
     #[test]
     fn of_two_nodes_with_the_same_last_entry_the_one_without_damage_is_chosen() {
