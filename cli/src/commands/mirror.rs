@@ -85,6 +85,8 @@ struct Topic {
     copying: JoinSet<()>,
     /// Why it cannot be copied, or some of its queues.
     refused: Option<String>,
+    /// Why a switch would break the order of its message groups. It is copied all the same: it may have none.
+    disorder: Option<String>,
 }
 
 struct Mirror {
@@ -169,7 +171,13 @@ impl Mirror {
 impl Topic {
     async fn begin(clusters: &[Arc<Cluster>; 2], name: &str) -> Self {
         let mut topic = Self::default();
-        match queues(clusters, name).await {
+        let found = async {
+            let queues = queues(clusters, name).await?;
+            topic.disorder = disorder(clusters, name, &queues).await?;
+            Ok::<_, CallError>(queues)
+        };
+        let found = found.await;
+        match found {
             Ok(queues) => topic.copy(clusters, name, queues),
             Err(error) => topic.refused = Some(error.to_string()),
         }
@@ -227,7 +235,7 @@ impl Topic {
             topic: name,
             there: self.lag(0),
             back: self.lag(1),
-            trouble: trouble.or_else(|| self.refused.clone()),
+            trouble: trouble.or_else(|| self.refused.clone()).or_else(|| self.disorder.clone()),
         }
     }
 
@@ -270,6 +278,25 @@ async fn queues(clusters: &[Arc<Cluster>; 2], topic: &str) -> Result<[Vec<Queue>
     Ok([here, there])
 }
 
+/// Says what to do if message groups have other queues in one cluster: they stay in those that a topic was created with.
+async fn disorder(
+    clusters: &[Arc<Cluster>; 2],
+    topic: &str,
+    queues: &[Vec<Queue>; 2],
+) -> Result<Option<String>, CallError> {
+    let here = settings::message_group_queue_counts(&clusters[0], topic, &queues[0]).await?;
+    let there = settings::message_group_queue_counts(&clusters[1], topic, &queues[1]).await?;
+    let differs = !here.is_empty() && !there.is_empty() && here != there;
+    Ok(differs.then(|| {
+        format!(
+            "topic {topic} has message groups in {} queues in one cluster and in {} in the other, so a switch breaks their \
+             order: delete it in the cluster that applications do not use, and it is made and copied there",
+            here.iter().sum::<u32>(),
+            there.iter().sum::<u32>()
+        )
+    }))
+}
+
 /// What has to be the same in both clusters: each message group has its queue by their number.
 fn ids(queues: &[Queue]) -> Vec<u32> {
     queues.iter().map(|queue| queue.id).collect()
@@ -297,7 +324,27 @@ fn trouble_text(trouble: &Option<String>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use raftmq_proto::remoting::codes;
+
     use super::*;
+    use crate::classic::tests::cluster;
+
+    #[tokio::test]
+    async fn a_topic_that_began_with_fewer_queues_in_one_cluster_is_reported() {
+        // Both brokers have two queues.
+        let with = |attributes: serde_json::Value| {
+            let settings = json!({ "attributes": attributes, "readQueueNums": 2 }).to_string();
+            cluster(move |request| request.response(codes::SUCCESS).with_body(settings.clone()))
+        };
+        let some = ["a", "b"].map(|broker| Queue { broker: broker.to_owned(), id: 0 });
+        let queues = [some.to_vec(), some.to_vec()];
+        for (first, differs) in [("4", false), ("1", true)] {
+            let grown = json!({ "message.type": "MIXED", "raftmq.messageGroupQueueCount": first });
+            let clusters = [with(grown).await, with(json!({ "message.type": "MIXED" })).await];
+            let told = disorder(&clusters.map(Arc::new), "t", &queues).await.unwrap();
+            assert_eq!(told.is_some(), differs, "{told:?}");
+        }
+    }
 
     #[test]
     fn the_lag_of_a_topic_that_is_not_copied_is_unknown() {

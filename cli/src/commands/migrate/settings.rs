@@ -144,7 +144,29 @@ pub async fn queues(cluster: &Cluster, topic: &str) -> Result<Vec<Queue>, CallEr
     Ok(queues)
 }
 
-/// The same of all topics, with one request for each broker.
+/// How many of the `queues` of a topic take message groups, in each of its broker groups. Empty if its type has none.
+pub async fn message_group_queue_counts(
+    cluster: &Cluster,
+    topic: &str,
+    queues: &[Queue],
+) -> Result<Vec<u32>, CallError> {
+    // By the id of the topic, which each broker group has its own of.
+    let mut counts = HashMap::<Option<String>, u32>::new();
+    for broker in BTreeSet::from_iter(queues.iter().map(|queue| queue.broker.as_str())) {
+        let settings = settings_at(cluster, topic, broker).await?.unwrap_or_default();
+        let attribute = |name: &str| settings.attributes.get(name).cloned();
+        if matches!(attribute("message.type").as_deref(), Some("FIFO" | "MIXED")) {
+            let first = attribute(MESSAGE_GROUP_QUEUE_COUNT).and_then(|it| it.parse::<u32>().ok());
+            let count = counts.entry(attribute("raftmq.id")).or_default();
+            *count = first.unwrap_or(*count + settings.read_queue_nums);
+        }
+    }
+    let mut counts = Vec::from_iter(counts.into_values());
+    counts.sort_unstable();
+    Ok(counts)
+}
+
+/// The same as [`queues`] of all topics, with one request for each broker.
 pub async fn queues_of_all(cluster: &Cluster) -> Result<HashMap<String, Vec<Queue>>, CallError> {
     let mut all = HashMap::<String, Vec<Queue>>::new();
     for broker in cluster.brokers().await? {
