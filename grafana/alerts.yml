@@ -84,11 +84,11 @@ groups:
           summary: "The clock of node {{ $labels.member_id }} of group {{ $labels.node_id }} is {{ $value | printf \"%.0f\" }} s away from Prometheus's."
           runbook: docs/runbooks.md#raftmqclockskew
       - alert: RaftmqVersionSkew
-        expr: count by (cluster, node_id) (count by (cluster, node_id, version) (raftmq_build_info)) > 1
+        expr: count by (cluster) (count by (cluster, version) (raftmq_build_info)) > 1
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "The nodes of group {{ $labels.node_id }} have run {{ $value }} versions for an hour."
+          summary: "The brokers of cluster {{ $labels.cluster }} have run {{ $value }} versions for an hour."
           runbook: docs/runbooks.md#raftmqversionskew
       - alert: RaftmqFlushAsync
         expr: min by (cluster, node_id, member_id) (raftmq_flush_sync) == 0

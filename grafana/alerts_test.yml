@@ -164,14 +164,22 @@ tests:
     input_series:
       - {series: 'raftmq_build_info{cluster="c", node_id="a", member_id="1", version="1"}', values: '1x30'}
       - {series: 'raftmq_build_info{cluster="c", node_id="a", member_id="2", version="2"}', values: '1x30'}
+      # A whole group was left out.
+      - {series: 'raftmq_build_info{cluster="d", node_id="a", member_id="1", version="1"}', values: '1x30'}
+      - {series: 'raftmq_build_info{cluster="d", node_id="b", member_id="1", version="2"}', values: '1x30'}
+      - {series: 'raftmq_build_info{cluster="e", node_id="a", member_id="1", version="3"}', values: '1x30'}
     alert_rule_test:
       - {eval_time: 30m, alertname: RaftmqVersionSkew, exp_alerts: []}
       - eval_time: 90m
         alertname: RaftmqVersionSkew
         exp_alerts:
-          - exp_labels: {severity: warning, cluster: c, node_id: a}
+          - exp_labels: {severity: warning, cluster: c}
             exp_annotations:
-              summary: "The nodes of group a have run 2 versions for an hour."
+              summary: "The brokers of cluster c have run 2 versions for an hour."
+              runbook: docs/runbooks.md#raftmqversionskew
+          - exp_labels: {severity: warning, cluster: d}
+            exp_annotations:
+              summary: "The brokers of cluster d have run 2 versions for an hour."
               runbook: docs/runbooks.md#raftmqversionskew
   - interval: 1m
     input_series:

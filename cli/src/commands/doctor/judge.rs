@@ -83,6 +83,7 @@ pub fn judge(figures: &Figures) -> Vec<Finding> {
         findings.extend(disks(broker_group));
         findings.extend(certificates(broker_group, figures.answered_ms));
     }
+    findings.extend(versions_of_groups(&figures.broker_groups));
     let restarts = figures.restart_problems.iter();
     findings.extend(restarts.map(|wrong| finding(wrong, "correct that before the node restarts")));
     findings.extend(clocks(figures));
@@ -154,6 +155,27 @@ fn differences(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
         }
     }
     findings
+}
+
+/// Broker groups that an upgrade has left out. Their settings may differ on purpose, as their disks do.
+fn versions_of_groups(broker_groups: &[ClusterStatusResponse]) -> Option<Finding> {
+    let mut names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for broker_group in broker_groups {
+        let versions: BTreeSet<&str> =
+            cluster::statuses(broker_group).map(|status| status.version.as_str()).collect();
+        // Several in one group are another finding.
+        if let (1, Some(&version)) = (versions.len(), versions.first()) {
+            names.entry(version).or_default().push(broker_group.group.as_str());
+        }
+    }
+    let texts: Vec<String> =
+        names.iter().map(|(version, names)| format!("{version} in {}", names.join(", "))).collect();
+    (texts.len() > 1).then(|| {
+        finding(
+            format!("broker groups have different versions: {}", texts.join("; ")),
+            "finish the upgrade in every broker group, or take it back",
+        )
+    })
 }
 
 /// `a at node 1, 2; b at node 3`. `None`: all have the same.
@@ -659,6 +681,19 @@ mod tests {
             wrong,
             ["retention_ms is not the same at all nodes of broker-a: 0 at node 1; 1000 at node 3"]
         );
+    }
+
+    #[test]
+    fn a_broker_group_that_an_upgrade_left_out_is_found() {
+        let mut broker_groups = vec![well().broker_groups.remove(0); 2];
+        broker_groups[1].group = "broker-b".to_owned();
+        assert_eq!(versions_of_groups(&broker_groups), None);
+        for member in &mut broker_groups[1].members {
+            member.status.as_mut().unwrap().version = "0.4.0".to_owned();
+        }
+        let found = judge(&Figures { broker_groups, ..well() });
+        let told = "broker groups have different versions: 0.3.0 in broker-a; 0.4.0 in broker-b";
+        assert!(found.iter().any(|finding| finding.wrong == told), "{found:?}");
     }
 
     #[test]
