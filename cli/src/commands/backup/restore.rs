@@ -125,7 +125,7 @@ impl Plan {
                 .hint("make a new one with `raftmq backup create`"));
         }
         let snapshot_index = self.base.as_ref().and_then(Manifest::snapshot_index);
-        let mut notes = Vec::new();
+        let mut notes: Vec<NoteRemote> = Vec::new();
         let visit = |frame: &Frame| {
             if Some(frame.index) > snapshot_index {
                 notes.extend(remote_notes(frame));
