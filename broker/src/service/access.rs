@@ -138,6 +138,8 @@ fn of_topic<'a>(name: &'a str, actions: &'static [Action]) -> (Resource<'a>, &'s
     match names::group_of_topic(name) {
         Some(group) if actions == [Action::Pub] => (Resource::Group(group), &[Action::Sub]),
         Some(group) => (Resource::Group(group), actions),
+        // Operators leave the name out to mean all.
+        None if name.is_empty() => (Resource::AllTopics, actions),
         None => (Resource::Topic(name), actions),
     }
 }

@@ -57,6 +57,8 @@ impl Action {
 pub(crate) enum Resource<'a> {
     Cluster(&'a str),
     Topic(&'a str),
+    /// Every topic at once: a policy must allow all of them, and none may deny any.
+    AllTopics,
     Group(&'a str),
 }
 
@@ -66,6 +68,7 @@ impl fmt::Display for Resource<'_> {
         match self {
             Self::Cluster(name) => write!(f, "Cluster:{name}"),
             Self::Topic(name) => write!(f, "Topic:{name}"),
+            Self::AllTopics => f.write_str("Topic:*"),
             Self::Group(name) => write!(f, "Group:{name}"),
         }
     }
@@ -123,11 +126,13 @@ pub(crate) fn may(
     if user.is_super {
         return true;
     }
+    let is_all_topics = resource == Resource::AllTopics;
     let resource = resource.to_string();
     let may = |action: &Action| {
         let counts = |policy: &&wire::Policy| {
             let networks = &policy.source_ips;
-            covers(&policy.resource, &resource)
+            let denies_some = is_all_topics && policy.deny && policy.resource.starts_with("Topic:");
+            (denies_some || covers(&policy.resource, &resource))
                 && policy.actions.iter().any(|it| it == ALL || it == action.name())
                 && (networks.is_empty() || networks.iter().any(|it| has(it, from)))
         };

@@ -288,6 +288,30 @@ async fn a_retry_comes_from_a_topic_that_its_consumer_may_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn who_is_denied_one_topic_cannot_list_the_transactions_of_all() {
+    let cluster = start_with(1, |_| ()).await;
+    let list = async |topic: &str| {
+        let list = wire::ListTransactionsRequest { topic: topic.to_owned(), count: 0 };
+        let answer = cluster.admin(0).await.list_transactions(by("app", list)).await;
+        answer.err().map_or(Grpc::Ok, |status| status.code())
+    };
+    allow(&cluster, "app", "Topic:*", Some("Get")).await;
+    until(async || list("").await == Grpc::Ok).await;
+    let deny = wire::Policy {
+        resource: "Topic:secret".to_owned(),
+        actions: vec!["Get".to_owned()],
+        deny: true,
+        ..Default::default()
+    };
+    let update =
+        wire::UpdatePoliciesRequest { user: "app".into(), removed: Vec::new(), added: vec![deny] };
+    cluster.admin(0).await.update_policies(by("admin", update)).await.unwrap();
+    until(async || list("secret").await == Grpc::PermissionDenied).await;
+    assert_eq!(list("").await, Grpc::PermissionDenied);
+    assert_eq!(list("t").await, Grpc::Ok);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn nobody_ends_the_client_of_another_user() {
     let cluster = start().await;
     let mut client = cluster.client(0).await;
