@@ -86,7 +86,9 @@ impl RequestName {
             "update_topic" => topic(&[Update]),
             "delete_topic" => topic(&[Delete]),
             "create_group" => group(&[Create]),
-            "update_group" | "redrive_dead_letters" | "purge_dead_letters" => group(&[Update]),
+            "update_group" | "purge_dead_letters" => group(&[Update]),
+            // It sends, and consumers of the group can make up dead letters.
+            "redrive_dead_letters" => Need { topic: &[Pub], ..group(&[Update]) },
             "delete_group" => group(&[Delete]),
             "reset_offset" => both(&[Update]),
 

@@ -312,6 +312,24 @@ async fn who_is_denied_one_topic_cannot_list_the_transactions_of_all() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn who_redrives_dead_letters_must_be_allowed_to_send_to_their_topics() {
+    let cluster = start_with(1, |_| ()).await;
+    let redrive = async |topic: &str| {
+        let (group, topic) = ("g".to_owned(), topic.to_owned());
+        let redrive = wire::DeadLettersRequest { group, topic, ..Default::default() };
+        let answer = cluster.admin(0).await.redrive_dead_letters(by("app", redrive)).await;
+        answer.err().map_or(Grpc::Ok, |status| status.code())
+    };
+    allow(&cluster, "app", "Group:g", Some("Update")).await;
+    allow(&cluster, "app", "Topic:t", Some("Pub")).await;
+    until(async || redrive("t").await == Grpc::Ok).await;
+    assert_eq!(redrive("another").await, Grpc::PermissionDenied);
+    assert_eq!(redrive("").await, Grpc::PermissionDenied);
+    allow(&cluster, "app", "Topic:*", Some("Pub")).await;
+    until(async || redrive("").await == Grpc::Ok).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn nobody_ends_the_client_of_another_user() {
     let cluster = start().await;
     let mut client = cluster.client(0).await;

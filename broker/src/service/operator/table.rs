@@ -47,7 +47,7 @@ macro_rules! operator_calls {
 
             list_dead_letters(ListDeadLettersRequest) -> ListDeadLettersResponse { dead_letters::list, ConfirmedLeader }
             redrive_dead_letters(DeadLettersRequest) -> DeadLettersResponse
-                { dead_letters::redrive, ConfirmedLeader, about group(group) }
+                { dead_letters::redrive, ConfirmedLeader, about of(topic, group) }
             purge_dead_letters(DeadLettersRequest) -> DeadLettersResponse
                 { dead_letters::purge, ConfirmedLeader, about group(group) }
             // Without a name it lists those of all topics, which needs a policy for all topics.
