@@ -149,10 +149,12 @@ pub fn flush() {
 
 /// Starts logging what `filter` lets through to `stderr`, unless RUST_LOG says otherwise.
 pub fn init(format: LogFormat, filter: &str, stderr: BoxMakeWriter) {
+    let is_server = filter == SERVER;
     let (filter, source) = match EnvFilter::try_from_default_env() {
         Ok(filter) => (filter, Source::Variable),
         Err(_) => (EnvFilter::new(filter), Source::Default),
     };
+    let filter = if is_server { with_audit(filter) } else { filter };
     let first = filter.to_string();
     let (filter, handle) = reload::Layer::new(filter);
     let logs = tracing_subscriber::registry().with(filter);
@@ -163,6 +165,11 @@ pub fn init(format: LogFormat, filter: &str, stderr: BoxMakeWriter) {
         LogFormat::Json => logs.with(lines.json().flatten_event(true)).try_init(),
     };
     let _first = LOGGED.set(Logged { filter: handle, first, source });
+}
+
+/// Servers write the audit log at every level. This replaces what `filter` says about it.
+fn with_audit(filter: EnvFilter) -> EnvFilter {
+    filter.add_directive("audit=info".parse().expect("a directive"))
 }
 
 /// What this process logs, as a setting of a server.
@@ -181,7 +188,8 @@ pub fn set_level(text: &str) -> Result<(), String> {
     let of_part = |text: &str| text.split_once('=').is_some_and(|(_, level)| is_level(level));
     // Without a level for all, everything else would be silent.
     let (levels, parts): (Vec<&str>, Vec<&str>) = text.split(',').partition(|text| is_level(text));
-    if levels.len() != 1 || !parts.into_iter().all(of_part) {
+    // A level for lines with certain fields, in brackets, would override that of the audit log.
+    if levels.len() != 1 || !parts.into_iter().all(of_part) || text.contains('[') {
         return Err(format!(
             "{text:?} is not a log level: write error, warn, info, debug or trace, and others for parts of the \
              program after it, such as info,raftmq_raft_store=debug"
@@ -191,7 +199,7 @@ pub fn set_level(text: &str) -> Result<(), String> {
     let filter =
         EnvFilter::try_new(format!("openraft=warn,{text}")).map_err(|it| it.to_string())?;
     let logged = LOGGED.get().ok_or("this process does not log")?;
-    logged.filter.reload(filter).map_err(|error| error.to_string())
+    logged.filter.reload(with_audit(filter)).map_err(|error| error.to_string())
 }
 
 /// Makes a panic end the process, whichever task it happens in: a server of which a part has

@@ -425,8 +425,14 @@ fn a_running_broker_tells_its_settings_and_what_a_restart_changes() {
     assert!(!shown.to_string().contains("secret-key"), "{shown}");
 
     let changed = config("set log_level debug").json();
-    let expected = expected(["openraft=warn,debug", "run time"], Some("openraft=warn,info"));
-    assert_eq!(setting(&changed, "log_level"), expected);
+    let first = Some("openraft=warn,audit=info,info");
+    let debug = expected(["openraft=warn,audit=info,debug", "run time"], first);
+    assert_eq!(setting(&changed, "log_level"), debug);
+    // No level turns the audit log off.
+    let changed = config("set log_level warn,audit=error").json();
+    let warn = expected(["openraft=warn,audit=info,warn", "run time"], first);
+    assert_eq!(setting(&changed, "log_level"), warn);
+    assert_eq!(config("set log_level info,audit[{user}]=error").code(), 1);
     assert_eq!(config("set log_level loud").code(), 1);
     let refused = config("set retention_ms 5");
     assert_eq!(refused.code(), 1);
