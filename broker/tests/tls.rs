@@ -91,6 +91,13 @@ async fn nodes_with_certificates_are_a_group_and_strangers_stay_outside() {
     let mut command = raftmq_listener::stream(other.address(0).to_owned()).await.unwrap();
     ask(&mut command, codes::HEART_BEAT, json!({ "clientID": "c" })).await;
 
+    // Where nobody may do without TLS, only metrics and probes do.
+    for (path, status) in [("/", 403), ("/v1/session", 403), ("/livez", 200), ("/metrics", 200)] {
+        let answer = other.http_get(0, path).await;
+        assert!(answer.starts_with(&format!("HTTP/1.0 {status}")), "{path}: {answer}");
+    }
+    assert!(cluster.http_get(0, "/").await.starts_with("HTTP/1.0 200"));
+
     let mut stranger = AdminClient::new(admin.connect_lazy());
     stranger.cluster_status(wire::ClusterStatusRequest {}).await.unwrap_err();
     let mut stranger = PeerClient::new(peer.connect_lazy());

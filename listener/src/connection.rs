@@ -87,7 +87,7 @@ impl Connection {
         open: OpenGuard,
     ) -> Self {
         let Opened { transport, role, read, .. } = opened;
-        place.note_role(role);
+        place.note_handshake(role, matches!(transport, Transport::Tls(_)));
         Self { transport, read, local_address, resets: false, place, _open: open }
     }
 

@@ -75,6 +75,8 @@ pub struct Caller {
     pub address: SocketAddr,
     /// By its certificate.
     pub role: Role,
+    /// Whether the connection has TLS.
+    pub is_encrypted: bool,
     id: u64,
     state: Arc<State>,
     places: Arc<ConnectionSlots>,
@@ -147,7 +149,7 @@ impl ConnectionSlots {
         let (sender, replaced) = oneshot::channel();
         self.open.lock().strangers.insert(id, sender);
         let (role, state) = (Role::Stranger, Arc::default());
-        let caller = Caller { address, role, id, state, places: self.clone() };
+        let caller = Caller { address, role, is_encrypted: false, id, state, places: self.clone() };
         ConnectionSlot { caller, replaced: Some(replaced), _permit: permit }
     }
 }
@@ -157,8 +159,9 @@ impl ConnectionSlot {
         &self.caller
     }
 
-    pub(crate) fn note_role(&mut self, role: Role) {
+    pub(crate) fn note_handshake(&mut self, role: Role, is_encrypted: bool) {
         self.caller.role = role;
+        self.caller.is_encrypted = is_encrypted;
     }
 
     /// An error when this connection has to make room, for which the task is woken, has taken back too many calls, or does

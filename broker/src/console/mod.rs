@@ -19,12 +19,18 @@ mod openapi;
 use std::sync::Arc;
 
 use axum::Router;
+use axum::extract::Request;
 use axum::http::HeaderValue;
 use axum::http::header;
+use axum::middleware::Next;
+use axum::middleware::from_fn;
 use axum::middleware::map_response;
 use axum::response::Response;
 use axum::routing::get;
+use raftmq_listener::Caller;
+use raftmq_listener::Plaintext;
 use tokio_util::sync::CancellationToken;
+use tonic::Status;
 
 use self::access::Sessions;
 use self::figures::Figures;
@@ -75,12 +81,26 @@ impl Console {
 
     /// Its pages and its API.
     pub(crate) fn router(self) -> Router {
+        let needs_tls = self.service.node.config.plaintext == Some(Plaintext::Nobody);
         let mut router = api::router(self);
         for (path, kind, content) in FILES {
             router = router.route(path, get(([(header::CONTENT_TYPE, kind)], content)));
         }
+        if needs_tls {
+            router = router.layer(from_fn(only_with_tls));
+        }
         router.layer(map_response(with_policy))
     }
+}
+
+/// Refuses pages too, so that no browser asks for a secret key that it would send in clear.
+async fn only_with_tls(request: Request, next: Next) -> Response {
+    let is_encrypted = request.extensions().get::<Caller>().is_some_and(|it| it.is_encrypted);
+    if !is_encrypted {
+        let text = "use https: without TLS this port only serves metrics and probes";
+        return api::refusal(&Status::permission_denied(text));
+    }
+    next.run(request).await
 }
 
 async fn with_policy(mut response: Response) -> Response {
