@@ -1,4 +1,4 @@
-//! Metrics and probes over plain HTTP.
+//! Metrics and probes over HTTP, with TLS or without.
 
 use axum::Router;
 use axum::http::header::CONTENT_TYPE;

@@ -115,11 +115,11 @@ impl NameServer {
             .limits(limits(shares.clients));
         let mut others = None;
         if let Some(address) = &config.remoting_listen {
-            let listener = Listener::bind(address, tls).await;
+            let listener = Listener::bind(address, tls.clone()).await;
             let listener = listener.map_err(bind_error(address, "classic clients"))?;
             others = Some(listener.name("namesrv-remoting").sharing_places(&clients));
         }
-        let http = Listener::bind(&config.http_listen, None)
+        let http = Listener::bind(&config.http_listen, tls)
             .await
             .map_err(bind_error(&config.http_listen, "metrics and probes"))?
             .name("namesrv-http")

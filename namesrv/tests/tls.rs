@@ -13,6 +13,9 @@ use raftmq_proto::raftmq::RouteMember;
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
 use raftmq_proto::v2::QueryRouteRequest;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
+use tokio::io::AsyncReadExt;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
 use tonic::Code;
 use tonic::transport::Endpoint;
 
@@ -59,4 +62,9 @@ async fn a_registration_needs_the_certificate_of_a_node_and_a_question_needs_non
     client.query_route(QueryRouteRequest::default()).await.unwrap();
     let mut broker = NameServerClient::new(raftmq_listener::channel(&endpoint));
     assert_eq!(broker.register(register()).await.unwrap().into_inner().refusal, "");
+
+    // The port for metrics speaks TLS, too: it answers a wrong handshake with an alert.
+    let mut scraper = TcpStream::connect(server.http_address()).await.unwrap();
+    scraper.write_all(&[0x16, 3, 1, 0, 4, 0, 0, 0, 0]).await.unwrap();
+    assert_eq!(scraper.read_u8().await.unwrap(), 0x15);
 }
