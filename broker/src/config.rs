@@ -233,6 +233,8 @@ impl Config {
     pub fn open_ports(&self) -> Vec<String> {
         let is_ours = self.knows_nodes();
         let signs_in = self.require_auth;
+        let as_client =
+            "can send and receive, and with mqadmin delete topics and create super users";
         let ports = [
             (
                 "peer_listen",
@@ -241,10 +243,12 @@ impl Config {
                 "is taken for a node, and can do everything",
             ),
             ("admin_listen", &self.admin_listen, is_ours || signs_in, "can do what operators do"),
-            ("client_listen", &self.client_listen, signs_in, "can send and receive"),
+            ("client_listen", &self.client_listen, signs_in, as_client),
         ];
-        let open =
-            ports.into_iter().filter(|(_, port, is_closed, _)| !is_closed && !is_loopback(port));
+        let classic = self.remoting_listen.iter();
+        let classic = classic.map(|port| ("remoting_listen", port, signs_in, as_client));
+        let ports = ports.into_iter().chain(classic);
+        let open = ports.filter(|(_, port, is_closed, _)| !is_closed && !is_loopback(port));
         open.map(|(key, port, _, what)| format!("anybody who can connect to {port} ({key}) {what}"))
             .collect()
     }

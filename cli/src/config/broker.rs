@@ -742,6 +742,16 @@ mod tests {
     }
 
     #[test]
+    fn an_open_port_for_classic_clients_is_named_with_what_mqadmin_can_do() {
+        let mut config = config(&[]).unwrap();
+        config.remoting_listen = Some("0.0.0.0:10911".to_owned());
+        let open = config.open_ports().concat();
+        assert!(open.contains("(remoting_listen)") && open.contains("super users"), "{open}");
+        config.require_auth = true;
+        assert!(config.open_ports().is_empty());
+    }
+
+    #[test]
     fn times_must_grow() {
         let error = config(&["--heartbeat-ms=450"]).unwrap_err();
         assert!(error.contains("must grow in this order"), "{error}");
