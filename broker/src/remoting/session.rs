@@ -471,7 +471,11 @@ impl Session {
     }
 
     /// Answers single sends that are alike with one call. `None`: each needs a call of its own.
-    async fn answer_merged(&self, requests: &[Frame], deadline: Instant) -> Option<Vec<Option<Answer>>> {
+    async fn answer_merged(
+        &self,
+        requests: &[Frame],
+        deadline: Instant,
+    ) -> Option<Vec<Option<Answer>>> {
         let started = std::time::Instant::now();
         let mut caller = self.caller(deadline);
         for request in requests {
@@ -697,7 +701,9 @@ impl Session {
     pub(super) fn identify(&self, caller: &Caller) {
         let Caller { client_id: id, language, access, .. } = caller;
         let mut client = self.client.lock();
-        if client.as_ref().is_some_and(|known| known.id == *id && known.stream.is_some()) {
+        let has_stream = client.as_ref().is_some_and(|it| it.id == *id && it.stream.is_some());
+        // This node may have forgotten the client since, and its stream with it.
+        if has_stream && self.service.node.clients.is_connected(id) {
             return;
         }
         let stream = self.service.node.clients.stream_opened(id, self.notices.clone());
@@ -912,8 +918,9 @@ mod tests {
         };
         assert!(produce::can_merge(&session, &send("t", "a")));
         assert!(!produce::can_merge(&session, &send("limited", "a")));
-        assert!(session.answer_merged(&[send("t", "a"), send("t", "b")]).await.is_some());
-        assert!(session.answer_merged(&[send("t", "c"), send("t", "")]).await.is_none());
+        let deadline = Instant::now() + ANSWER_WITHIN;
+        assert!(session.answer_merged(&[send("t", "a"), send("t", "b")], deadline).await.is_some());
+        assert!(session.answer_merged(&[send("t", "c"), send("t", "")], deadline).await.is_none());
         let signed = send("t", "a").with("AccessKey", "other");
         for other in [signed, send("limited", "a")] {
             assert!(!produce::are_alike(&send("t", "a"), &other));

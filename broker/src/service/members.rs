@@ -158,7 +158,11 @@ impl Service {
     async fn introduce_to_leader(&self, caller: &Caller, profile: Option<Profile>) {
         let introduce = Introduce { node_id: self.node.config.node_id, profile };
         // Lost ones are followed by others.
-        let _ = self.until_answered(caller, &introduce).await;
+        let answer = self.until_answered(caller, &introduce).await;
+        if let (Err(Refusal::ForeignClient(_)), Some(profile)) = (answer, &introduce.profile) {
+            // This node did not know the owner of the id, and must not keep it out.
+            self.node.clients.remove_of(&caller.client_id, profile.user.as_deref());
+        }
     }
 }
 

@@ -355,6 +355,29 @@ async fn nobody_ends_the_client_of_another_user() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_follower_gives_a_client_id_back_when_the_leader_knows_its_owner() {
+    let cluster = start().await;
+    let is_taken = async |number: usize, name: &str| {
+        let client_type = v2::ClientType::Producer.into();
+        let mut request = by("app", v2::HeartbeatRequest { group: None, client_type });
+        credentials(name).sign(request.metadata_mut());
+        let answer = cluster.client(number).await.heartbeat(request).await.unwrap();
+        code(&answer.into_inner().status) == Code::Ok
+    };
+    let ask = by("admin", wire::ClusterStatusRequest {});
+    let status = cluster.admin(0).await.cluster_status(ask).await.unwrap().into_inner();
+    let mut nodes = status.members.into_iter().filter_map(|member| member.status);
+    let leader = nodes.find(|node| node.role == "leader").unwrap().node_id as usize - 1;
+    let follower = (leader + 1) % 3;
+    until(async || is_taken(leader, "app").await).await;
+    until(async || is_taken(follower, "other").await).await;
+    let taken = Instant::now();
+    until(async || is_taken(follower, "app").await).await;
+    // After 25 s of silence the id would be free anyway.
+    assert!(taken.elapsed() < Duration::from_secs(20));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_first_super_user_is_created_on_the_machine_of_a_node() {
     let cluster = Cluster::start_with(1, |config| config.require_auth = true).await;
     let mut admin = cluster.admin(0).await;

@@ -321,6 +321,14 @@ impl Clients {
         self.known.lock().remove(id).is_some()
     }
 
+    /// Forgets the client, unless it is that of another user.
+    pub(crate) fn remove_of(&self, id: &str, user: Option<&str>) {
+        let mut known = self.known.lock();
+        if known.by_id.peek(id).is_some_and(|client| !client.is_foreign(user)) {
+            known.remove(id);
+        }
+    }
+
     /// The client is no longer connected to a node: to this one, or to another. Returns the consumer groups that it
     /// leaves with that.
     pub(crate) fn disconnected(&self, id: &str, elsewhere: Option<u64>) -> BTreeSet<String> {
