@@ -351,11 +351,11 @@ impl Messaging {
         if groups.is_empty() {
             return Err(no_route(&NoRoute::NoGroup, ""));
         }
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, extensions, message) = request.into_parts();
         let (mut told, mut failure) = (ok(), None);
         let asked = groups.into_iter().map(|members| {
-            let mut request = Request::new(message.clone());
-            *request.metadata_mut() = metadata.clone();
+            let request =
+                Request::from_parts(metadata.clone(), extensions.clone(), message.clone());
             self.relay.ask(members, request, call.clone(), status)
         });
         let asked = futures::stream::iter(asked);

@@ -1,22 +1,24 @@
 //! Passes calls on to brokers.
 //!
-//! Invariants: bounded calls under way; nothing is kept between two calls.
+//! Invariants: bounded calls under way, of which no address gets all; nothing is kept between two calls.
 //!
 //! Not here: which brokers (`super::messaging`).
 
 use std::error::Error as _;
 use std::future::Future;
 use std::io;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prost::Message;
+use raftmq_listener::ByOwner;
 use raftmq_listener::Caller;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::Status;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
-use tokio::sync::Semaphore;
 use tokio_stream::Stream;
 use tokio_stream::StreamExt;
 use tonic::Request;
@@ -48,12 +50,49 @@ const STREAMS_MAX: usize = 1024;
 /// Bytes that come from a broker before anybody reads them. It keeps the rest until the client takes it.
 const WINDOW_BYTES: u32 = 64 << 10;
 
+/// An address gets no more places once it has this many times as many as are free: alone, four fifths of all.
+const OWN_PER_FREE_MAX: usize = 4;
+
 /// How long the client waits.
 const TIMEOUT: &str = "grpc-timeout";
 
 pub(crate) struct Relay {
-    places: Semaphore,
-    streams: Arc<Semaphore>,
+    places: Arc<Places>,
+    streams: Arc<Places>,
+}
+
+/// Places for calls under way, and which addresses have them.
+struct Places {
+    max: usize,
+    taken: Mutex<ByOwner<Option<IpAddr>>>,
+}
+
+/// Dropping it makes room.
+struct Place {
+    places: Arc<Places>,
+    address: Option<IpAddr>,
+}
+
+impl Places {
+    fn new(max: usize) -> Arc<Self> {
+        Arc::new(Self { max, taken: Mutex::default() })
+    }
+
+    /// `None`: all are taken, or the rest is for other addresses.
+    fn take(self: &Arc<Self>, address: Option<IpAddr>) -> Option<Place> {
+        let mut taken = self.taken.lock();
+        if taken.of(&address) >= OWN_PER_FREE_MAX * (self.max - taken.bytes) {
+            return None;
+        }
+        taken.change(&address, 0, 1);
+        Some(Place { places: self.clone(), address })
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        self.places.taken.lock().change(&self.address, 1, 0);
+    }
 }
 
 /// An answer in parts.
@@ -61,7 +100,7 @@ type Parts<T> = Pin<Box<dyn Stream<Item = Result<T, tonic::Status>> + Send>>;
 
 impl Default for Relay {
     fn default() -> Self {
-        Self { places: Semaphore::new(CALLS_MAX), streams: Arc::new(Semaphore::new(STREAMS_MAX)) }
+        Self { places: Places::new(CALLS_MAX), streams: Places::new(STREAMS_MAX) }
     }
 }
 
@@ -82,11 +121,10 @@ impl Relay {
         F: Fn(MessagingServiceClient<Channel>, Request<Req>) -> Fut,
         Fut: Future<Output = Result<Response<Res>, tonic::Status>>,
     {
-        let Ok(_place) = self.places.try_acquire() else {
-            return Err((
-                Code::TooManyRequests,
-                format!("{CALLS_MAX} relayed calls are under way"),
-            ));
+        let address = request.extensions().get::<Caller>().map(|caller| caller.address.ip());
+        let Some(_place) = self.places.take(address) else {
+            let text = "too many relayed calls are under way";
+            return Err((Code::TooManyRequests, text.to_owned()));
         };
         request.set_timeout(CALL_LIMIT);
         ask_in_turn(brokers, request, call, Some(status)).await
@@ -109,11 +147,11 @@ impl Relay {
         F: Fn(MessagingServiceClient<Channel>, Request<Req>) -> Fut,
         Fut: Future<Output = Result<Response<Streaming<Res>>, tonic::Status>>,
     {
-        let Ok(place) = self.streams.clone().try_acquire_owned() else {
-            let text = format!("{STREAMS_MAX} relayed receives, pulls and sessions are under way");
-            return Err((Code::TooManyRequests, text));
-        };
         let connection = request.extensions().get::<Caller>().map(|caller| caller.address);
+        let Some(place) = self.streams.take(connection.map(|it| it.ip())) else {
+            let text = "too many relayed receives, pulls and sessions are under way";
+            return Err((Code::TooManyRequests, text.to_owned()));
+        };
         let answer = ask_in_turn(brokers, request, call, None).await?;
         let parts = answer.map(move |part| {
             let _held_until_the_end = &place;
@@ -250,6 +288,17 @@ mod tests {
         assert!(pull(2).next().await.unwrap().is_ok());
         drop(unread);
         assert!(pull(1).next().await.unwrap().is_ok());
+    }
+
+    #[test]
+    fn one_address_leaves_places_for_others() {
+        let places = Places::new(100);
+        let take = |host: u8| places.take(Some(IpAddr::from([10, 0, 0, host])));
+        let greedy = Vec::from_iter(std::iter::from_fn(|| take(1)));
+        let others = Vec::from_iter((2..50).filter_map(take));
+        assert_eq!((greedy.len(), others.len()), (80, 20));
+        drop(greedy);
+        assert!(take(1).is_some());
     }
 
     #[test]
