@@ -146,11 +146,11 @@ pub struct BrokerKeys {
     #[arg(long, env = "RAFTMQ_TIER_TO", value_name = "PLACE")]
     pub tier_to: Option<String>,
 
-    /// Age at which messages move to tier_to [default: 86400000]
+    /// Age at which messages move to tier_to; 0: as soon as their segment is closed [default: 86400000]
     #[arg(long, env = "RAFTMQ_TIER_AFTER_MS", value_name = "MS")]
     pub tier_after_ms: Option<u64>,
 
-    /// Memory for messages that were read from tier_to [default: 268435456]
+    /// Memory for messages that were read from tier_to; 0: only the last object, and none is fetched in advance [default: 268435456]
     #[arg(long, env = "RAFTMQ_TIER_CACHE_BYTES", value_name = "BYTES")]
     pub tier_cache_bytes: Option<u64>,
 
