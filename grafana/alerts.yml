@@ -228,9 +228,9 @@ groups:
       - record: raftmq:failed_sends:ratio_rate5m
         expr: |
           (
-            sum by (job) (rate(rocketmq_rpc_latency_milliseconds_count{request_code="send_message", response_code=~"HA_NOT_AVAILABLE|INTERNAL.*|FORBIDDEN|service_not_available|error"}[5m]))
-            or 0 * sum by (job) (rate(rocketmq_rpc_latency_milliseconds_count{request_code="send_message"}[5m]))
-          ) / (sum by (job) (rate(rocketmq_rpc_latency_milliseconds_count{request_code="send_message"}[5m])) > 0)
+            sum by (job) (rate(rocketmq_rpc_latency_milliseconds_count{request_code=~"send_message|send_batch_message", response_code=~"HA_NOT_AVAILABLE|INTERNAL.*|FORBIDDEN|service_not_available|error"}[5m]))
+            or 0 * sum by (job) (rate(rocketmq_rpc_latency_milliseconds_count{request_code=~"send_message|send_batch_message"}[5m]))
+          ) / (sum by (job) (rate(rocketmq_rpc_latency_milliseconds_count{request_code=~"send_message|send_batch_message"}[5m])) > 0)
       # The budget is 0.1 % of the sends of 30 days. At this rate it is used up in two days.
       - alert: RaftmqErrorBudget
         expr: avg_over_time(raftmq:failed_sends:ratio_rate5m[1h]) > 0.0144 and raftmq:failed_sends:ratio_rate5m > 0.0144

@@ -421,6 +421,19 @@ tests:
             exp_annotations:
               summary: "5% of the sends to j failed in the last hour."
               runbook: docs/runbooks.md#raftmqerrorbudget
+  # Classic clients that send batches.
+  - interval: 1m
+    input_series:
+      - {series: 'rocketmq_rpc_latency_milliseconds_count{job="j", request_code="send_batch_message", response_code="success"}', values: '0+950x60'}
+      - {series: 'rocketmq_rpc_latency_milliseconds_count{job="j", request_code="send_batch_message", response_code="service_not_available"}', values: '0+50x60'}
+    alert_rule_test:
+      - eval_time: 60m
+        alertname: RaftmqErrorBudget
+        exp_alerts:
+          - exp_labels: {severity: critical, job: j}
+            exp_annotations:
+              summary: "5% of the sends to j failed in the last hour."
+              runbook: docs/runbooks.md#raftmqerrorbudget
   # Nobody had sent anything for a while.
   - interval: 1m
     input_series:
