@@ -122,9 +122,9 @@ pub(crate) enum Limit {
     SendRate { topic: String, max: u32 },
     #[error("{max} receives of consumer group {group} wait for messages of topic {topic} already")]
     WaitingReceives { group: String, topic: String, max: usize },
-    #[error("{max} receives and pulls are under way at this node")]
+    #[error("this node is at its limit of {max} concurrent receives and pulls")]
     Polls { max: usize },
-    #[error("{max} requests are under way at this node")]
+    #[error("this node is at its limit of {max} concurrent requests")]
     Requests { max: usize },
     /// No one figure: what a client gets depends on what the others hold.
     #[error(

@@ -105,7 +105,7 @@ pub struct LoadArgs {
           value_parser = clap::value_parser!(u32).range(1..=4 << 20))]
     body_bytes: u32,
 
-    /// Requests under way at the same time
+    /// Concurrent requests
     #[arg(long, default_value_t = 256, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(1..=100_000))]
     concurrency: u32,

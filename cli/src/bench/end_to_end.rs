@@ -54,7 +54,7 @@ pub struct EndToEndArgs {
     #[arg(long, default_value = "bench")]
     group: String,
 
-    /// Receives under way at the same time
+    /// Concurrent receives
     #[arg(long, default_value_t = 16, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(1..=10_000))]
     receivers: u32,

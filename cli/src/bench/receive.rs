@@ -42,7 +42,7 @@ pub struct ReceiveArgs {
     #[arg(long, default_value = "bench")]
     group: String,
 
-    /// Receives under way at the same time
+    /// Concurrent receives
     #[arg(long, default_value_t = 32, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(1..=10_000))]
     concurrency: u32,

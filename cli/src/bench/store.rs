@@ -48,7 +48,7 @@ pub struct StoreArgs {
           value_parser = clap::value_parser!(u32).range(1..=1_024))]
     messages_per_entry: u32,
 
-    /// Entries under way at the same time
+    /// Entries in flight at the same time
     #[arg(long, default_value_t = 3, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(1..=1_000))]
     concurrency: u32,

@@ -106,7 +106,7 @@ enum Verb {
         at: BackupLocation,
         #[command(flatten)]
         choice: Choice,
-        /// Data directory of the node; made when it is missing
+        /// Data directory of the node; created if it is missing
         #[arg(long, value_name = "DIRECTORY")]
         data_dir: PathBuf,
         /// The broker group as it was at this time [default: as in the backup]

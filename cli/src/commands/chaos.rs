@@ -13,7 +13,7 @@ use crate::exit::Failure;
 #[derive(Args)]
 #[command(disable_help_flag = true)]
 pub struct ChaosArgs {
-    /// What `chaos` is to do
+    /// Arguments for `chaos`
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "ARGUMENTS")]
     arguments: Vec<OsString>,
 }

@@ -71,7 +71,7 @@ pub struct ClusterArgs {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Show every node of every broker group, and what a group lacks
+    /// Show every node of every broker group, and the changes that a group has missed
     Status,
     /// Hand leadership to another node
     TransferLeader {
@@ -97,7 +97,7 @@ enum Verb {
     /// Add a node, and wait until it has copied everything and votes
     ///
     /// Start the node first, with an empty data directory, a node id that no other node has or had, and the
-    /// group's nodes in `members`. If this command is interrupted, the group goes on with the change.
+    /// group's nodes in `members`. If this command is interrupted, the group continues the change.
     AddNode {
         /// host:port of the new node's peer port
         peer_address: String,
@@ -123,11 +123,11 @@ enum Verb {
     /// Empty a broker group before you remove it, and wait until it is empty
     ///
     /// Producers go to the other groups, no send fails, and messages of one message group in topics of type fifo keep their
-    /// order. If this command is interrupted, producers stay away; run it again to go on.
+    /// order. If this command is interrupted, producers stay away; run it again to continue.
     DrainGroup(drain_group::DrainGroupArgs),
     /// Build a snapshot on the first node that answers at --admin
     Snapshot,
-    /// Make a new broker group from a surviving node, when the majority is gone for good
+    /// Make a new broker group from a surviving node, when the majority is permanently lost
     ///
     /// Reads the data of nodes that are down. Without --execute it changes nothing, and says what each of them has
     /// and what may be missing.

@@ -46,9 +46,9 @@ pub struct ConfigArgs {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Show what is in force on each node, where it comes from, and what a restart would change
+    /// Show the effective settings of each node, their sources, and what a restart would change
     ///
-    /// A restart is taken to have the same flags and environment variables, and the configuration file as it is now.
+    /// Assumes that a restart uses the same flags and environment variables, and the current configuration file.
     Show {
         /// Only this node
         #[arg(long, value_name = "NODE ID")]

@@ -38,7 +38,7 @@ Ports, with --port 8081:
                      for its peers, for operators (--admin), for browsers and metrics
   9876               RocketMQ 4 clients; with another --port, they use that one
 
-Ctrl-C stops in order; starting again with the same --data-dir finds everything as it was.";
+Ctrl-C shuts down gracefully; a restart with the same --data-dir keeps all data.";
 
 /// Run a name server and a broker group in one process, for development and tests.
 #[derive(Args)]
@@ -53,7 +53,7 @@ pub struct DevArgs {
           value_parser = clap::value_parser!(u64).range(1..=9))]
     nodes: u64,
 
-    /// Client port of the name server, from which all others are counted
+    /// Client port of the name server, from which all other ports are derived
     #[arg(long, default_value_t = PORT_DEFAULT, value_name = "PORT",
           value_parser = clap::value_parser!(u16).range(2..=64_000))]
     port: u16,

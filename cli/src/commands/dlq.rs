@@ -51,7 +51,7 @@ enum Verb {
     Peek(peek::PeekArgs),
     /// Send dead letters back to their topics, as new messages for all groups; changes nothing without --execute
     Redrive(sweep::SweepArgs),
-    /// Delete dead letters for good; changes nothing without --execute
+    /// Delete dead letters permanently; changes nothing without --execute
     Purge(sweep::SweepArgs),
 }
 

@@ -56,7 +56,7 @@ pub struct GroupArgs {
 enum Verb {
     /// Create a consumer group
     Create(create::CreateArgs),
-    /// Change a consumer group; what is not named stays as it is
+    /// Change a consumer group; settings that you omit keep their values
     #[command(group(
         ArgGroup::new("change")
             .args(["receive_rate", "max_attempts", "backoff", "lite_subscriptions"])
@@ -66,7 +66,7 @@ enum Verb {
     Update {
         /// The consumer group
         name: String,
-        /// Messages that its members may receive each second, all together; 0 is no limit
+        /// Receive rate limit of the whole group, in messages per second; 0 is no limit
         #[arg(long, value_name = "COUNT")]
         receive_rate: Option<u32>,
         /// Deliveries before a message goes to the topic %DLQ%<group>, 1 to 1000
@@ -75,7 +75,7 @@ enum Verb {
         /// Delay before each retry, as for create; default is that of the client API
         #[arg(long, value_parser = create::changed_backoff, value_name = "DELAYS")]
         backoff: Option<Backoff>,
-        /// Lite topics of one topic to which each client may subscribe, up to 100000
+        /// Maximum lite topic subscriptions per client and topic, up to 100000
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
         lite_subscriptions: Option<u32>,
     },

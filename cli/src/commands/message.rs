@@ -45,11 +45,11 @@ pub struct MessageArgs {
 enum Verb {
     /// Send a message and show where it was stored
     Send(send::SendArgs),
-    /// Take a delayed message back before it is received
+    /// Recall a delayed message before it is delivered
     Recall(recall::RecallArgs),
     /// Receive messages for a consumer group and acknowledge them
     Receive(receive::ReceiveArgs),
-    /// Read a queue from an offset, as a consumer does that keeps its offsets itself
+    /// Read a queue from an offset, like a pull consumer that manages its own offsets
     Pull(pull::PullArgs),
     /// Show stored messages without consuming them
     Peek(peek::PeekArgs),

@@ -54,7 +54,7 @@ pub struct MigrateArgs {
     /// Topics to copy [default: all]
     topics: Vec<String>,
 
-    /// End when everything is copied, offsets included; fail after a minute with errors and without progress
+    /// Exit when everything is copied, offsets included; fail after a minute with errors and without progress
     #[arg(long)]
     once: bool,
 

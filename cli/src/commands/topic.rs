@@ -65,13 +65,13 @@ enum Verb {
         #[arg(long, default_value_t = 8, value_name = "COUNT",
               value_parser = clap::value_parser!(u32).range(1..))]
         queues: u32,
-        /// What may be sent to it; mixed is all but priority, lite and compacted
+        /// The message type it accepts; mixed is all but priority, lite and compacted
         #[arg(long = "type", value_enum, ignore_case = true, default_value_t, value_name = "TYPE")]
         kind: Kind,
-        /// Messages that may be sent to it each second; 0 is no limit
+        /// Send rate limit, in messages per second; 0 is no limit
         #[arg(long, default_value_t = 0, value_name = "COUNT")]
         send_rate: u32,
-        /// How long its messages are kept, such as 30m [default: as long as the broker does]
+        /// Retention time of its messages, such as 30m [default: the broker's retention]
         #[arg(long, value_parser = quantity::duration, value_name = "DURATION")]
         retention: Option<Duration>,
         /// For type lite: how many lite topics it may have [default: 200000]
@@ -82,7 +82,7 @@ enum Verb {
         #[arg(long, value_parser = quantity::duration, value_name = "DURATION")]
         lite_expiration: Option<Duration>,
     },
-    /// Change a topic; what is not named stays as it is
+    /// Change a topic; settings that you omit keep their values
     #[command(group(
         ArgGroup::new("change")
             .args(["send_rate", "queues", "retention", "lite_topics", "lite_expiration"])
@@ -92,13 +92,13 @@ enum Verb {
     Update {
         /// The topic
         name: String,
-        /// Messages that may be sent to it each second; 0 is no limit
+        /// Send rate limit, in messages per second; 0 is no limit
         #[arg(long, value_name = "COUNT")]
         send_rate: Option<u32>,
         /// Queues of the topic in each broker group: more than it has, up to 1024
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
         queues: Option<u32>,
-        /// How long its messages are kept, such as 30m; 0s is as long as the broker does
+        /// Retention time of its messages, such as 30m; 0s uses the broker's retention
         #[arg(long, value_parser = quantity::duration, value_name = "DURATION")]
         retention: Option<Duration>,
         /// For type lite: how many lite topics it may have

@@ -575,7 +575,7 @@ impl Member {
         let mut text = format!("the group has lost entries that were committed, up to {index}");
         if self.config.flush == FlushMode::Async {
             let error = start::start_over(&self.config.directory).err();
-            text = format!("{text}: the next start goes on as the group does");
+            text = format!("{text}: after a restart, this node follows the group's log");
             (self.config.on_fatal)(&error.unwrap_or_else(|| io::Error::other(text.clone())));
         } else {
             self.note_trouble(

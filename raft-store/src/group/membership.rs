@@ -430,7 +430,7 @@ impl RaftHandle {
             if known.volume_id == status.volume_id {
                 if replaces != 0 && !has_begun && known.replaces != replaces {
                     return unusable(format!(
-                        "is a member already, as node {node_id}: it can take nobody's place. To remove node \
+                        "is a member already, as node {node_id}: it cannot replace another node. To remove node \
                          {replaces}: raftmq cluster remove-node {replaces}"
                     ));
                 }

@@ -32,7 +32,7 @@ pub struct DrainGroupArgs {
     #[arg(long)]
     cancel: bool,
 
-    /// Do not wait: print what is left, and end
+    /// Do not wait: print what is left, and exit
     #[arg(long, conflicts_with = "cancel")]
     no_wait: bool,
 }

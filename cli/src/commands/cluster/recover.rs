@@ -30,7 +30,7 @@ pub struct RecoverArgs {
     #[arg(long = "data-dir", required = true, value_name = "DIRECTORY")]
     data_dirs: Vec<PathBuf>,
 
-    /// Do it; without this, the command only says what each node has
+    /// Run the recovery; without this, the command only shows what each node has
     #[arg(long, requires = "broker_group_id")]
     execute: bool,
 

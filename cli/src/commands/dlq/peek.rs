@@ -22,7 +22,7 @@ pub struct PeekArgs {
     /// The consumer group
     group: String,
 
-    /// How many of each broker group, 1 to 100
+    /// Messages to show per broker group, 1 to 100
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100))]
     count: u32,
 

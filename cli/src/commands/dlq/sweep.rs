@@ -36,7 +36,7 @@ pub struct SweepArgs {
     /// The consumer group
     group: String,
 
-    /// Only what was sent to this topic
+    /// Only messages that were sent to this topic
     #[arg(long)]
     topic: Option<String>,
 
@@ -44,7 +44,7 @@ pub struct SweepArgs {
     #[arg(long, value_name = "TAGS")]
     filter: Option<String>,
 
-    /// Only messages for which this is true, such as 'region = "eu" AND size > 3'
+    /// Only messages that match this SQL92 filter, such as 'region = "eu" AND size > 3'
     #[arg(long, value_name = "EXPRESSION", conflicts_with = "filter")]
     sql: Option<String>,
 
@@ -52,7 +52,7 @@ pub struct SweepArgs {
     #[arg(long, value_parser = quantity::rate, value_name = "RATE")]
     rate: Option<u32>,
 
-    /// Do it; without this, the command only says what it would do
+    /// Apply the change; without this, the command is a dry run
     #[arg(long)]
     execute: bool,
 }

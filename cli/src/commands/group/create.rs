@@ -38,11 +38,11 @@ pub struct CreateArgs {
     #[arg(long, default_value = "first", value_parser = quantity::position, value_name = "PLACE")]
     start: Start,
 
-    /// Messages that its members may receive each second, all together; 0 is no limit
+    /// Receive rate limit of the whole group, in messages per second; 0 is no limit
     #[arg(long, default_value_t = 0, value_name = "COUNT")]
     receive_rate: u32,
 
-    /// Lite topics of one topic to which each client may subscribe, up to 100000
+    /// Maximum lite topic subscriptions per client and topic, up to 100000
     #[arg(long, default_value_t = 2000, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(1..))]
     lite_subscriptions: u32,

@@ -31,11 +31,11 @@ pub struct ResetArgs {
     #[arg(long, default_value = "", value_name = "NAME", hide_default_value = true)]
     lite_topic: String,
 
-    /// Where to: first, last, offset:N, or a time like 2026-01-31T10:00:00Z
+    /// The new position: first, last, offset:N, or a time like 2026-01-31T10:00:00Z
     #[arg(long, value_parser = target, value_name = "PLACE")]
     to: To,
 
-    /// Do it; without this, the command only says what it would do
+    /// Apply the change; without this, the command is a dry run
     #[arg(long)]
     execute: bool,
 }

@@ -58,11 +58,11 @@ pub struct FindArgs {
     #[arg(long, default_value = "", value_name = "NAME", hide_default_value = true)]
     lite_topic: String,
 
-    /// How many of each broker group, 1 to 100
+    /// Messages to show per broker group, 1 to 100
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100))]
     count: u32,
 
-    /// Show what happened to each of them, as the log tells; reads the log from there on
+    /// Show the history of each message; reads the log from that message onward
     #[arg(long)]
     history: bool,
 

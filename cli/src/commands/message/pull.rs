@@ -21,7 +21,7 @@ pub struct PullArgs {
     /// The topic
     topic: String,
 
-    /// The consumer group; how far it is does not change
+    /// The consumer group; its committed offsets do not change
     #[arg(long, short)]
     group: String,
 
@@ -29,7 +29,7 @@ pub struct PullArgs {
     #[arg(long, value_name = "ID")]
     queue: u32,
 
-    /// Where to begin
+    /// The offset to start at
     #[arg(long)]
     offset: u64,
 
@@ -45,7 +45,7 @@ pub struct PullArgs {
     #[arg(long, default_value = "*", value_name = "TAGS")]
     filter: String,
 
-    /// Only messages for which this is true, such as 'region = "eu" AND size > 3'
+    /// Only messages that match this SQL92 filter, such as 'region = "eu" AND size > 3'
     #[arg(long, value_name = "EXPRESSION", conflicts_with = "filter")]
     sql: Option<String>,
 

@@ -41,15 +41,15 @@ pub struct ReceiveArgs {
     #[arg(long, default_value_t = 1)]
     count: u64,
 
-    /// How long to wait for messages in all; servers wait 5 s at least
+    /// Total time to wait for messages; servers wait at least 5 s
     #[arg(long, default_value = "10s", value_parser = quantity::duration, value_name = "DURATION")]
     wait: Duration,
 
-    /// Leave the messages to be delivered again once --invisible is over
+    /// Do not acknowledge; the messages are redelivered after --invisible
     #[arg(long)]
     no_ack: bool,
 
-    /// How long others do not see what was received here, 10s to 12h
+    /// How long received messages stay invisible to other consumers, 10s to 12h
     #[arg(long, default_value = "30s", value_parser = quantity::duration, value_name = "DURATION")]
     invisible: Duration,
 
@@ -57,11 +57,11 @@ pub struct ReceiveArgs {
     #[arg(long, default_value = "*", value_name = "TAGS")]
     filter: String,
 
-    /// Only messages for which this is true, such as 'region = "eu" AND size > 3'
+    /// Only messages that match this SQL92 filter, such as 'region = "eu" AND size > 3'
     #[arg(long, value_name = "EXPRESSION", conflicts_with = "filter")]
     sql: Option<String>,
 
-    /// The lite topic to receive from, if the topic is one of such; may be given more than once
+    /// The lite topic to receive from, for topics of type lite; may be given more than once
     #[arg(long = "lite-topic", value_name = "NAME")]
     lite_topics: Vec<String>,
 

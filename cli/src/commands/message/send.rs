@@ -23,34 +23,34 @@ pub struct SendArgs {
     /// The topic
     topic: String,
 
-    /// What to send; - reads it from standard input, and '' deletes the key from a compacted topic
+    /// The body; - reads it from standard input, and '' deletes the key from a compacted topic
     body: String,
 
-    /// What consumers can filter by
+    /// A tag that consumers can filter by
     #[arg(long)]
     tag: Option<String>,
 
-    /// What the message can be searched by; may be given more than once
+    /// A key to find the message by; may be given more than once
     #[arg(long = "key", value_name = "KEY")]
     keys: Vec<String>,
 
-    /// A property of your own; may be given more than once
+    /// A user property; may be given more than once
     #[arg(long = "property", value_name = "KEY=VALUE", value_parser = quantity::property)]
     properties: Vec<(String, String)>,
 
-    /// Received in order after the earlier messages of this group; for topics of type fifo
+    /// Deliver in order after the earlier messages of this group; for topics of type fifo
     #[arg(long, value_name = "GROUP")]
     message_group: Option<String>,
 
-    /// Received after this time at the earliest; for topics of type delay
+    /// Deliver after this delay at the earliest; for topics of type delay
     #[arg(long, value_parser = quantity::duration, value_name = "DURATION")]
     delay: Option<Duration>,
 
-    /// Received at this time at the earliest, like 2026-01-31T10:00:00Z; for topics of type delay
+    /// Deliver at this time at the earliest, like 2026-01-31T10:00:00Z; for topics of type delay
     #[arg(long, value_parser = quantity::time, value_name = "TIME", conflicts_with = "delay")]
     at: Option<SystemTime>,
 
-    /// Higher ones are received first; for topics of type priority
+    /// Higher priorities are delivered first; for topics of type priority
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(..=i32::MAX as i64))]
     priority: Option<u32>,
 
@@ -58,7 +58,7 @@ pub struct SendArgs {
     #[arg(long, value_name = "NAME")]
     lite_topic: Option<String>,
 
-    /// Send the same body this many times, each as a message of its own
+    /// Send the same body this many times, each as a separate message
     #[arg(long, default_value_t = 1)]
     count: u64,
 

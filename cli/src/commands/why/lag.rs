@@ -84,7 +84,7 @@ pub fn judge(figures: &Figures) -> Cause {
     let (cause, next) = find(figures, lag, &rates);
     let mut told = vec![
         lag.text(),
-        format!("{:.0} messages a second come, {:.0} are consumed", rates.come, rates.consumed),
+        format!("{:.0} messages arrive per second, {:.0} are consumed", rates.come, rates.consumed),
         format!("{living} of {} known clients are running", clients.len()),
     ];
     told.extend(holder(clients).map(|(client, kept)| {
@@ -243,7 +243,7 @@ fn find(figures: &Figures, lag: LagView, rates: &Rates) -> (String, String) {
     if rates.consumed <= rates.come {
         return (
             format!(
-                "its consumers are too slow: {:.0} messages a second come, and they acknowledge {:.0}; \
+                "its consumers are too slow: {:.0} messages arrive per second, and they acknowledge {:.0}; \
                  start more of them",
                 rates.come, rates.consumed
             ),
@@ -323,7 +323,7 @@ mod tests {
     #[test]
     fn consumers_that_are_too_slow() {
         let found = judge(&recorded());
-        assert!(found.cause.contains("50 messages a second come, and they acknowledge 20"));
+        assert!(found.cause.contains("50 messages arrive per second, and they acknowledge 20"));
         assert_eq!(found.next, "raftmq group describe readers");
         assert!(found.figures[0].starts_with("360 messages behind"), "{found:?}");
     }

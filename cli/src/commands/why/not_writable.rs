@@ -87,13 +87,14 @@ fn find(figures: &Figures, rate: f64) -> (String, String) {
         return (cluster::without_leader(&figures.broker_group), status);
     }
     let (name, word) = (&figures.topic, names::quoted(&figures.topic));
+    let doctor = |endpoint: &str| format!("raftmq doctor --endpoint {}", names::quoted(endpoint));
     let described = match &figures.after {
         Described::Topic(described) => described,
         Described::Missing => {
             // Name servers know the ordered topics of a broker group that is down, and other groups do not.
             let leaderless = figures.routes.iter().find_map(|(endpoint, route)| match route {
                 Err(CallError::Refused { code: Code::HaNotAvailable, message, .. }) => {
-                    Some((message.clone(), format!("raftmq doctor --endpoint {endpoint}")))
+                    Some((message.clone(), doctor(endpoint)))
                 }
                 _ => None,
             });
@@ -114,7 +115,7 @@ fn find(figures: &Figures, rate: f64) -> (String, String) {
     if let Some((endpoint, text)) = refused {
         return (
             format!("clients that connect to {endpoint} do not find it: {text}"),
-            format!("raftmq doctor --endpoint {endpoint}"),
+            doctor(endpoint),
         );
     }
     let topic = described.topic.clone().unwrap_or_default();

@@ -34,11 +34,11 @@ pub struct Figures {
 pub fn judge(figures: &Figures) -> Cause {
     let (cause, next) = find(figures);
     let from_here = match figures.from_here {
-        Some(time) => format!("an answer of the leader takes {} from here", output::duration(time)),
+        Some(time) => format!("the leader answers in {} from here", output::duration(time)),
         None => "the leader cannot be reached from here".to_owned(),
     };
     let majority = output::duration(figures.majority);
-    let majority = format!("an answer of a majority takes the leader {majority}");
+    let majority = format!("the leader hears from a majority in {majority}");
     let disks = cluster::statuses(&figures.broker_group).map(|status| {
         let NodeStatusResponse { node_id, role, disk_wait_ms, .. } = status;
         let unapplied = status.commit_index.saturating_sub(status.applied_index);
@@ -102,7 +102,7 @@ fn find(figures: &Figures) -> (String, String) {
         let time = output::duration(figures.majority);
         return (
             format!(
-                "the network between the nodes is slow: an answer of a majority takes {time}. Measure it on the \
+                "the network between the nodes is slow: reaching a majority takes {time}. Measure it on the \
                  machine of node {leader_id}"
             ),
             format!("ping {}", host(&follower.peer_address)),
