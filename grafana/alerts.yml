@@ -222,6 +222,13 @@ groups:
         annotations:
           summary: "A transaction of topic {{ $labels.topic }} has not ended for {{ $value }} s."
           runbook: docs/runbooks.md#raftmqhalfmessagesstuck
+      - alert: RaftmqMetricsCut
+        expr: max by (cluster, node_id, metric) (raftmq_metrics_cut) == 1
+        for: 15m
+        labels: {severity: info}
+        annotations:
+          summary: "{{ $labels.metric }} of group {{ $labels.node_id }} has reached its limit: alerts may miss some topics or consumer groups."
+          runbook: docs/runbooks.md#raftmqmetricscut
   - name: raftmq-clients
     rules:
       # Of all sends, those that failed for a reason of the brokers. Nothing while there are none: the average would be NaN.

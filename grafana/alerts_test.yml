@@ -410,6 +410,19 @@ tests:
               runbook: docs/runbooks.md#raftmqhalfmessagesstuck
   - interval: 1m
     input_series:
+      - {series: 'raftmq_metrics_cut{cluster="c", node_id="a", member_id="1", metric="rocketmq_consumer_lag_messages"}', values: '0x20 1x20'}
+      - {series: 'raftmq_metrics_cut{cluster="c", node_id="a", member_id="1", metric="raftmq_lite_topics"}', values: '0x40'}
+    alert_rule_test:
+      - {eval_time: 30m, alertname: RaftmqMetricsCut, exp_alerts: []}
+      - eval_time: 40m
+        alertname: RaftmqMetricsCut
+        exp_alerts:
+          - exp_labels: {severity: info, cluster: c, node_id: a, metric: rocketmq_consumer_lag_messages}
+            exp_annotations:
+              summary: "rocketmq_consumer_lag_messages of group a has reached its limit: alerts may miss some topics or consumer groups."
+              runbook: docs/runbooks.md#raftmqmetricscut
+  - interval: 1m
+    input_series:
       - {series: 'rocketmq_rpc_latency_milliseconds_count{job="j", request_code="send_message", response_code="ok"}', values: '0+950x150'}
       - {series: 'rocketmq_rpc_latency_milliseconds_count{job="j", request_code="send_message", response_code="HA_NOT_AVAILABLE"}', values: '0x60 0+50x90'}
     alert_rule_test:
