@@ -63,6 +63,11 @@ def main():
     if any(kind == "Deployment" for kind, _ in objects((directory / "prod.yaml").read_text())):
         sys.exit("an upgrade restarts name servers at once: they belong in one StatefulSet")
 
+    for name in ("prod.yaml", "nodePorts.yaml"):  # With own certificates, and with those of cert-manager.
+        pod = objects((directory / name).read_text())["StatefulSet", "raftmq-namesrv"]["spec"]["template"]["spec"]
+        if "items" not in pod["volumes"][0]["projected"]["sources"][0]["secret"] or "first-user" in json.dumps(pod):
+            sys.exit("name servers get the secret key of the first user")
+
     in_zones = objects((directory / "prod-zones.yaml").read_text())["StatefulSet", "raftmq-broker"]
     if in_zones["spec"]["template"]["spec"]["topologySpreadConstraints"][0].get("minDomains") != 3:
         sys.exit("with prod-zones.yaml, one of two zones gets a majority of the nodes")

@@ -156,4 +156,8 @@ spec:
         - name: security
           projected:
             sources:
-              - secret: {name: raftmq-security, optional: true}
+              - secret:
+                  name: raftmq-security
+                  optional: true
+                  # Without the first user: a name server needs no secret key of an administrator.
+                  items: [{key: ca.crt, path: ca.crt}, {key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]

@@ -111,14 +111,19 @@ envFrom:
   - configMapRef: {name: {{ .Release.Name }}-security, optional: true}
 {{- end }}
 
-{{/* Where a server finds its certificate and the first user. */}}
-{{- define "raftmq.security" -}}
+{{/* Where a server finds its certificate. */}}
+{{- define "raftmq.tls" -}}
 {{- if .Values.security.tls }}
 - {name: RAFTMQ_TLS_CERTIFICATE, value: /security/tls.crt}
 - {name: RAFTMQ_TLS_KEY, value: /security/tls.key}
 - {name: RAFTMQ_TLS_CA, value: /security/ca.crt}
 - {name: RAFTMQ_PLAINTEXT, value: {{ .Values.security.plaintext }}}
 {{- end }}
+{{- end }}
+
+{{/* The same, and the first user. */}}
+{{- define "raftmq.security" -}}
+{{- include "raftmq.tls" . }}
 {{- if .Values.security.users }}
 - {name: RAFTMQ_REQUIRE_AUTH, value: "true"}
 - {name: RAFTMQ_FIRST_USER, value: "@/security/first-user"}

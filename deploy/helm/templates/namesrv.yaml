@@ -105,7 +105,7 @@ spec:
             - {name: RAFTMQ_HTTP_LISTEN, value: "[::]:8080"}
             - {name: RAFTMQ_TLS_NAMES, value: "{{ $name }},{{ $name }}-a,{{ $name }}-b,localhost{{ with $external.domain }},{{ $name }}.{{ . }},{{ . }}{{ end }}"}
             - {name: RAFTMQ_LOG_FORMAT, value: json}
-            {{- with include "raftmq.security" $ | trim }}
+            {{- with include "raftmq.tls" $ | trim }}
             {{- nindent 12 . }}
             {{- end }}
           ports:
@@ -133,4 +133,15 @@ spec:
           volumeMounts:
             - {name: security, mountPath: /security, readOnly: true}
       volumes:
-        {{- include "raftmq.volume" $ | nindent 8 }}
+        - name: security
+          projected:
+            sources:
+              {{- $issued := and .Values.security.tls .Values.security.issuer }}
+              - secret:
+                  name: {{ $release }}-security
+                  optional: {{ not (and .Values.security.tls (not $issued)) }}
+                  # Without the first user: a name server needs no secret key of an administrator.
+                  items: [{key: ca.crt, path: ca.crt}, {key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]
+              {{- if $issued }}
+              - secret: {name: {{ $release }}-certificate}
+              {{- end }}
