@@ -138,7 +138,7 @@ fn find(figures: &Figures, rate: f64) -> (String, String) {
     if let Some(endpoints) = unanswered(figures) {
         return (
             format!("no name server or broker answers from here at {endpoints}"),
-            format!("raftmq doctor --endpoint {endpoints}"),
+            doctor(&endpoints),
         );
     }
     let types = topic.message_types().map(|kind| kind.as_str_name().to_lowercase());
@@ -257,7 +257,7 @@ mod tests {
         };
         assert_eq!(
             after(|it| it.routes = vec![silent("a:1"), silent("b:1")]),
-            "raftmq doctor --endpoint a:1,b:1"
+            "raftmq doctor --endpoint 'a:1,b:1'"
         );
         // Clients try the next one.
         assert_eq!(after(|it| it.routes.push(silent("a:1"))), "raftmq topic describe orders");

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use raftmq_proto::names;
+
 use super::Cause;
 
 /// What name servers say of broker groups.
@@ -21,7 +23,7 @@ pub fn judge(figures: &Figures, found: Cause) -> Cause {
     told.extend(found.figures);
     Cause {
         cause: format!("broker group {name} has no leader: name servers no longer hear from it"),
-        next: format!("raftmq doctor --endpoint {endpoint}"),
+        next: format!("raftmq doctor --endpoint {}", names::quoted(endpoint)),
         figures: told,
     }
 }
