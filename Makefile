@@ -1,7 +1,7 @@
 # make run        install what is missing, build in release mode, start a three-node cluster here
 # make check      while you work: whether it compiles, without making programs
 # make test       what every change must pass; .ci/run calls it
-# make nightly    also what takes hours: failover times, every failure drill, planted bugs; needs root
+# make nightly    also what takes hours: failover times, most failure drills, planted bugs; needs root
 # make fuzz       decoders of what comes from outside, with any bytes: FUZZ_S=60 each
 # make deny       licences and sources of all crates, and known vulnerabilities
 # make compare    the same process faults for Apache RocketMQ, side by side (downloads; half an hour)
@@ -140,7 +140,7 @@ failover: build build-release
 harness: build
 	$(TEST) --no-fail-fast $(HARNESS:%=--test %)
 
-# chaos-ci: each failure drill once. chaos-messages: each fault under everything that messages can do. Brokers of a release
+# chaos-ci: most failure drills, once. chaos-messages: each fault with every kind of message. Brokers of a release
 # build use half the processor time.
 chaos-ci chaos-messages: chaos-%: build build-release
 	rm -rf $(CARGO_TARGET_DIR)/chaos/$*
