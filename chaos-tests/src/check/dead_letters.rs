@@ -12,15 +12,14 @@ use std::collections::{BTreeMap, HashMap};
 use super::chain::{Chain, Handed};
 use super::judge::{Judge, ms};
 use super::operation::Outcome;
-use super::view::{Stored, View, dead_letters_of};
+use super::view::View;
 use super::window::{SETTLING_NS, is_calm};
 use super::{Checker, Finding};
-use crate::history::Action;
 
 /// No delivery goes beyond the attempts of its group; a dead letter had all of them, and was not acknowledged in time.
 pub fn check(view: &View<'_>) -> Finding {
     let mut judge = Judge::new(Checker::DeadLetters);
-    let groups = groups(view);
+    let groups: BTreeMap<&str, u32> = view.groups().map(|(name, max, _)| (name, max)).collect();
     let (mut letters, mut messages) = (0, 0);
     for (group, max_attempts) in &groups {
         let group = Group::of(view, group, *max_attempts);
@@ -41,14 +40,6 @@ pub fn check(view: &View<'_>) -> Finding {
     ))
 }
 
-fn groups<'a>(view: &View<'a>) -> BTreeMap<&'a str, u32> {
-    let groups = view.events.iter().filter_map(|event| match &event.action {
-        Action::Group { group, max_attempts, .. } => Some((group.as_str(), *max_attempts)),
-        _ => None,
-    });
-    groups.filter(|(group, _)| !view.is_group_deleted(group)).collect()
-}
-
 /// From a delivery to the next one of a message, at the latest: longer than any invisible time here.
 const NEXT_NS_MAX: u64 = 25_000_000_000;
 
@@ -58,8 +49,8 @@ struct Group<'v> {
     max_attempts: u32,
     /// By topic and value.
     chains: BTreeMap<(&'v str, &'v str), &'v Chain<'v>>,
-    /// Dead letters by value.
-    letters: BTreeMap<&'v str, &'v Stored<'v>>,
+    /// The line that shows each dead letter, by value.
+    letters: BTreeMap<&'v str, u64>,
     /// Where each value was sent to.
     topics: HashMap<&'v str, &'v str>,
     /// From when to when receives took that may have counted for messages nobody saw.
@@ -69,11 +60,12 @@ struct Group<'v> {
 impl<'v> Group<'v> {
     fn of(view: &'v View<'v>, name: &'v str, max_attempts: u32) -> Self {
         let own = view.chains.iter().filter(|((group, ..), _)| *group == name);
+        let letters = view.dead_letters.iter().filter(|((group, _), _)| *group == name);
         let mut group = Self {
             name,
             max_attempts,
             chains: own.map(|((_, topic, value), chain)| ((*topic, *value), chain)).collect(),
-            letters: BTreeMap::new(),
+            letters: letters.map(|((_, value), line)| (*value, *line)).collect(),
             topics: view.sends.iter().map(|send| (send.value, send.topic)).collect(),
             lost_ns: Vec::new(),
         };
@@ -84,9 +76,6 @@ impl<'v> Group<'v> {
             if is_unknown || !is_calm(&view.windows, (begin_ns, end_ns), SETTLING_NS) {
                 group.lost_ns.push((begin_ns, end_ns));
             }
-        }
-        for one in view.stored.iter().filter(|one| dead_letters_of(one.place.topic) == Some(name)) {
-            group.letters.entry(one.value).or_insert(one);
         }
         group
     }
@@ -105,22 +94,22 @@ impl<'v> Group<'v> {
     }
 
     fn judge_letters(&self, judge: &mut Judge) {
-        for (value, letter) in &self.letters {
+        for (value, line) in &self.letters {
             let Some(topic) = self.topics.get(value) else { continue };
             let who = format!("{value}, a dead letter of group {}", self.name);
-            self.judge_cause(&who, &(topic, value), letter, judge);
+            self.judge_cause(&who, &(topic, value), *line, judge);
         }
     }
 
     /// It had all its attempts, and was not acknowledged in time.
-    fn judge_cause(&self, who: &str, key: &(&str, &str), letter: &Stored<'_>, judge: &mut Judge) {
+    fn judge_cause(&self, who: &str, key: &(&str, &str), line: u64, judge: &mut Judge) {
         let chain = self.chains.get(key);
         for ack in chain.into_iter().flat_map(|chain| &chain.acks) {
             if let Some(ok_ns) = ack.operation.ok_ns()
                 && let Some(handed) = chain.and_then(|chain| chain.held_at(ack.attempt, ok_ns))
             {
                 let text = format!("{who}, was acknowledged at {} ms", ms(ok_ns));
-                let lines = [handed.line, ack.operation.invoke.index, letter.event.index];
+                let lines = [handed.line, ack.operation.invoke.index, line];
                 judge.violation(text, lines);
             }
         }
@@ -137,7 +126,7 @@ impl<'v> Group<'v> {
             let max = self.max_attempts;
             let text = format!("{who}, was delivered {seen} times, {max} are allowed");
             let lines = handed.iter().map(|handed| handed.line);
-            judge.violation(text, lines.chain([letter.event.index]));
+            judge.violation(text, lines.chain([line]));
         }
     }
 }

@@ -14,10 +14,9 @@ use super::chain::Handed;
 use super::judge::{Judge, ms};
 use super::later::due_ns;
 use super::operation::{Operation, Outcome};
-use super::view::{Send, View};
+use super::view::{Message, Send, View};
 use super::window::{SETTLING_NS, is_calm};
 use super::{Checker, Expectations, Finding};
-use crate::history::{Action, Kind};
 
 /// No delivery before its message is due; none of a message whose recall was acknowledged; no recall
 /// acknowledged of one that was delivered before; and late by at most [`Expectations::late_max_ms`] where
@@ -29,11 +28,11 @@ pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
     let (mut delivered, mut recalled, mut late_ms) = (0, 0, 0_u64);
     for (key, message) in &delayed {
         let deliveries = seen.delivered.get(key).map_or(&[][..], Vec::as_slice);
-        let recalls = seen.recalls.get(key).map_or(&[][..], Vec::as_slice);
+        let recalls = message.recalls;
         delivered += usize::from(!deliveries.is_empty());
         recalled += usize::from(recalls.iter().any(|recall| recall.outcome() == Outcome::Ok));
         message.judge_early(deliveries, expect, &mut judge);
-        message.judge_recalls(deliveries, recalls, &seen, key, &mut judge);
+        message.judge_recalls(deliveries, &seen, key, &mut judge);
         if let Some(first) = deliveries.first() {
             late_ms = late_ms.max(message.judge_late(view, first, expect, &mut judge).unwrap_or(0));
         }
@@ -58,26 +57,22 @@ struct Delayed<'v> {
     /// When it was first acknowledged.
     ok_ns: Option<u64>,
     send: &'v Send<'v>,
+    recalls: &'v [Operation<'v>],
 }
 
 fn delayed<'v>(view: &'v View<'v>) -> BTreeMap<Key<'v>, Delayed<'v>> {
-    let mut all: BTreeMap<Key<'_>, Delayed<'_>> = BTreeMap::new();
-    for send in view.sends.iter().filter(|send| matches!(send.kind, Kind::Delay { .. })) {
-        let Some(due_ns) = due_ns(send) else { continue };
-        let first = Delayed { value: send.value, due_ns, ok_ns: None, send };
-        let message = all.entry((send.topic, send.value)).or_insert(first);
-        if let Some(ok_ns) = send.operation.ok_ns() {
-            message.ok_ns = Some(message.ok_ns.map_or(ok_ns, |first_ns| ok_ns.min(first_ns)));
-        }
-    }
-    all
+    let all = view.messages.iter().filter_map(|(key, message)| {
+        let Message { send, ok_ns, recalls, .. } = message;
+        let due_ns = due_ns(send)?;
+        Some((*key, Delayed { value: send.value, due_ns, ok_ns: *ok_ns, send, recalls }))
+    });
+    all.collect()
 }
 
 /// What became of the messages.
 struct Seen<'a> {
     /// In the order of the ends.
     delivered: HashMap<Key<'a>, Vec<Handed<'a>>>,
-    recalls: HashMap<Key<'a>, Vec<&'a Operation<'a>>>,
     /// A line that shows it in a replica.
     stored: HashMap<Key<'a>, u64>,
 }
@@ -89,15 +84,9 @@ impl<'a> Seen<'a> {
             delivered.entry((*topic, *value)).or_default().extend(&chain.handed);
         }
         delivered.values_mut().for_each(|all| all.sort_by_key(|one| (one.end_ns, one.line)));
-        let mut recalls: HashMap<Key<'_>, Vec<&Operation<'_>>> = HashMap::new();
-        for operation in &view.operations {
-            if let Action::Recall { topic, value } = operation.action() {
-                recalls.entry((topic, value)).or_default().push(operation);
-            }
-        }
         let stored = view.stored.iter();
         let stored = stored.map(|one| ((one.place.topic, one.value), one.event.index)).collect();
-        Self { delivered, recalls, stored }
+        Self { delivered, stored }
     }
 }
 
@@ -115,12 +104,11 @@ impl Delayed<'_> {
     fn judge_recalls(
         &self,
         deliveries: &[Handed<'_>],
-        recalls: &[&Operation<'_>],
         seen: &Seen<'_>,
         key: &Key<'_>,
         judge: &mut Judge,
     ) {
-        let ok = recalls.iter().find(|recall| recall.outcome() == Outcome::Ok);
+        let ok = self.recalls.iter().find(|recall| recall.outcome() == Outcome::Ok);
         let Some(recall) = ok else { return };
         let before = deliveries.iter().find(|one| one.end_ns < recall.invoke_ns());
         let text = match (before, deliveries.first(), seen.stored.get(key)) {

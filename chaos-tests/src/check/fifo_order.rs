@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use super::judge::{Judge, ms};
 use super::operation::{Operation, Outcome};
-use super::view::{MessagePosition, Receive, View, dead_letters_of};
+use super::view::{Places, Receive, View};
 use super::window::{SETTLING_NS, Window, calm_after, is_calm};
 use super::{Checker, Expectations, Finding};
 use crate::history::{Action, Kind};
@@ -41,14 +41,15 @@ pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
     let messages: usize = lines.values().map(|line| line.messages.len()).sum();
     let places = view.places();
     for ((topic, message_group), line) in &lines {
-        judge_stored(message_group, topic, line, &places, &mut judge);
+        judge_stored(message_group, topic, line, places, &mut judge);
     }
     let mut beside = 0;
-    let groups = fifo_groups(view);
+    let fifo = view.groups().filter(|(.., fifo)| *fifo);
+    let groups: BTreeSet<&str> = fifo.map(|(group, ..)| group).collect();
     for group in &groups {
         let consumed = Consumed::by(view, group);
-        judge_deliveries(view, group, &lines, &places, &consumed, &mut judge);
-        beside += judge_turns(view, expect, group, &lines, &places, &consumed, &mut judge);
+        judge_deliveries(view, group, &lines, places, &consumed, &mut judge);
+        beside += judge_turns(view, expect, group, &lines, places, &consumed, &mut judge);
     }
     if messages == 0 {
         judge.unknown("no message has a message group");
@@ -72,8 +73,6 @@ type Name<'a> = (&'a str, &'a str);
 struct Line<'a> {
     /// In producing order.
     messages: Vec<&'a str>,
-    /// When each was acknowledged first; absent: never.
-    ok_ns: HashMap<&'a str, u64>,
     /// It is a lite topic.
     is_lite: bool,
 }
@@ -81,8 +80,9 @@ struct Line<'a> {
 impl<'a> Line<'a> {
     fn all(view: &View<'a>) -> BTreeMap<Name<'a>, Self> {
         let mut lines: BTreeMap<Name<'_>, Line<'_>> = BTreeMap::new();
-        let mut known = HashSet::new();
-        for send in &view.sends {
+        let mut sends: Vec<_> = view.messages.values().map(|message| message.send).collect();
+        sends.sort_by_key(|send| send.operation.invoke.index);
+        for send in sends {
             let (message_group, is_lite) = match send.kind {
                 Kind::Fifo { message_group } => (message_group, false),
                 Kind::Lite { lite_topic } => (lite_topic, true),
@@ -93,13 +93,7 @@ impl<'a> Line<'a> {
             }
             let line = lines.entry((send.topic, message_group)).or_default();
             line.is_lite = is_lite;
-            if known.insert((send.topic, send.value)) {
-                line.messages.push(send.value);
-            }
-            if let Some(ok_ns) = send.operation.ok_ns() {
-                let first_ns = line.ok_ns.entry(send.value).or_insert(ok_ns);
-                *first_ns = ok_ns.min(*first_ns);
-            }
+            line.messages.push(send.value);
         }
         lines
     }
@@ -111,16 +105,6 @@ impl Line<'_> {
         if self.is_lite { u32::MAX } else { queue_id }
     }
 }
-
-fn fifo_groups<'a>(view: &View<'a>) -> BTreeSet<&'a str> {
-    let groups = view.events.iter().filter_map(|event| match &event.action {
-        Action::Group { group, fifo: true, .. } => Some(group.as_str()),
-        _ => None,
-    });
-    groups.filter(|group| !view.is_group_deleted(group)).collect()
-}
-
-type Places<'a> = HashMap<(&'a str, &'a str), (MessagePosition<'a>, u64)>;
 
 fn judge_stored(
     message_group: &str,
@@ -171,9 +155,8 @@ impl<'a> Consumed<'a> {
             consumed.received_ns.extend(received_ns.map(|ns| (key, ns)));
         }
         // The leader gave up on it, at a time that nobody was told.
-        let letters = view.stored.iter().filter(|one| dead_letters_of(one.place.topic) == Some(by));
-        let dead: HashSet<&str> = letters.map(|one| one.value).collect();
-        for send in view.sends.iter().filter(|send| dead.contains(send.value)) {
+        let dead = &view.dead_letters;
+        for send in view.sends.iter().filter(|send| dead.contains_key(&(by, send.value))) {
             consumed.begun_ns.entry((send.topic, send.value)).or_insert(0);
         }
         consumed
@@ -265,7 +248,7 @@ fn judge_turns(
         for value in &line.messages {
             let key = (name.0, *value);
             let place = places.get(&key);
-            let turn_ns = line.ok_ns.get(value).map(|ok_ns| free_ns.max(*ok_ns));
+            let turn_ns = view.messages[&key].ok_ns.map(|ok_ns| free_ns.max(ok_ns));
             let turn_ns = turn_ns.filter(|turn_ns| *turn_ns < u64::MAX);
             if place.is_some() {
                 free_ns = free_ns.max(consumed.ok_ns.get(&key).copied().unwrap_or(u64::MAX));

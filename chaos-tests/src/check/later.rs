@@ -1,46 +1,34 @@
 //! Messages that are not delivered as soon as they are sent: delayed ones and halves.
 
-use std::collections::HashSet;
-
-use super::operation::Outcome;
+use super::operation::{Operation, Outcome};
 use super::view::{Send, View};
 use crate::history::{Action, Event, Kind};
 
 const MS_NS: u64 = 1_000_000;
 
 /// What was decided about them.
-pub(super) struct Later<'a> {
-    /// Topic and value, also where nobody knows whether the recall took effect.
-    recalled: HashSet<(&'a str, &'a str)>,
-    committed: HashSet<(&'a str, &'a str)>,
-}
+pub(super) struct Later<'a>(&'a View<'a>);
 
 impl<'a> Later<'a> {
-    pub(super) fn of(view: &View<'a>) -> Self {
-        let mut later = Self { recalled: HashSet::new(), committed: HashSet::new() };
-        for operation in &view.operations {
-            match (operation.action(), operation.outcome()) {
-                (Action::Recall { topic, value }, Outcome::Ok | Outcome::Unknown) => {
-                    later.recalled.insert((topic, value));
-                }
-                (Action::EndTransaction { topic, value, commit: true, .. }, Outcome::Ok) => {
-                    later.committed.insert((topic, value));
-                }
-                _ => (),
-            }
-        }
-        later
+    pub(super) fn of(view: &'a View<'a>) -> Self {
+        Self(view)
     }
 
     /// Whether an acknowledged message must be there by the line `end`.
     pub(super) fn is_owed(&self, send: &Send<'_>, end: &Event) -> bool {
+        let message = &self.0.messages[&(send.topic, send.value)];
+        let committed = |decision: &Operation<'_>| {
+            let commits = matches!(decision.action(), Action::EndTransaction { commit: true, .. });
+            commits && decision.outcome() == Outcome::Ok
+        };
         match send.kind {
             Kind::Normal | Kind::Fifo { .. } | Kind::Lite { .. } => true,
+            // A recall whose outcome nobody knows may have taken effect.
             Kind::Delay { .. } => {
                 due_ns(send).is_some_and(|due_ns| due_ns < end.time_ns)
-                    && !self.recalled.contains(&(send.topic, send.value))
+                    && message.recalls.iter().all(|recall| recall.outcome() == Outcome::Fail)
             }
-            Kind::Half { .. } => self.committed.contains(&(send.topic, send.value)),
+            Kind::Half { .. } => message.ends.iter().any(committed),
         }
     }
 }

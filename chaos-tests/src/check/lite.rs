@@ -25,7 +25,6 @@ const GAP_NS_MAX: u64 = 5_000_000_000;
 /// fault, some of them to clients that subscribed before it.
 pub fn check(view: &View<'_>) -> Finding {
     let mut judge = Judge::new(Checker::Lite);
-    let lite_topics = lite_topics(view);
     let subscriptions = Subscriptions::of(view);
     let mut deliveries = Vec::new();
     let mut first_asked_ns: HashMap<&str, u64> = HashMap::new();
@@ -36,7 +35,8 @@ pub fn check(view: &View<'_>) -> Finding {
         }
         let Some(end) = receive.operation.end else { continue };
         for delivery in receive.deliveries {
-            let Some(lite_topic) = lite_topics.get(&(receive.topic, &*delivery.value)) else {
+            let message = view.messages.get(&(receive.topic, &*delivery.value));
+            let Some(Kind::Lite { lite_topic }) = message.map(|message| message.send.kind) else {
                 continue;
             };
             let process = receive.operation.invoke.process;
@@ -66,15 +66,6 @@ pub fn check(view: &View<'_>) -> Finding {
         "{} deliveries; {kept} times a client went on after a fault without a word",
         deliveries.len()
     ))
-}
-
-/// The lite topic of each message, by topic and value.
-fn lite_topics<'a>(view: &View<'a>) -> HashMap<(&'a str, &'a str), &'a str> {
-    let of = view.sends.iter().filter_map(|send| match send.kind {
-        Kind::Lite { lite_topic } => Some(((send.topic, send.value), lite_topic.as_str())),
-        _ => None,
-    });
-    of.collect()
 }
 
 /// What each process said, in turn.

@@ -15,7 +15,7 @@ use super::chain::{Chain, Key};
 use super::judge::{Judge, ms};
 use super::later::Later;
 use super::operation::Outcome;
-use super::view::{MessagePosition, Send, View, dead_letters_of};
+use super::view::{Places, Send, View, dead_letters_of};
 use super::{Checker, Expectations, Finding};
 use crate::history::Action;
 
@@ -100,13 +100,14 @@ struct Consumption<'v> {
     /// Groups by the topic that they received from.
     groups: BTreeMap<&'v str, BTreeSet<&'v str>>,
     chains: &'v BTreeMap<Key<'v>, Chain<'v>>,
-    /// Group and value of each dead letter.
+    /// Group and value of each dead letter that a replica stored or a consumer received.
     dead: HashSet<(&'v str, &'v str)>,
 }
 
 impl<'v> Consumption<'v> {
     fn of(view: &'v View<'v>) -> Self {
-        let (mut groups, mut dead) = (BTreeMap::<_, BTreeSet<_>>::new(), HashSet::new());
+        let mut groups = BTreeMap::<_, BTreeSet<_>>::new();
+        let mut dead: HashSet<(&str, &str)> = view.dead_letters.keys().copied().collect();
         for receive in &view.receives {
             if !view.is_group_deleted(receive.group) {
                 groups.entry(receive.topic).or_default().insert(receive.group);
@@ -115,8 +116,6 @@ impl<'v> Consumption<'v> {
                 dead.extend(receive.deliveries.iter().map(|letter| (by, &*letter.value)));
             }
         }
-        let stored = view.stored.iter();
-        dead.extend(stored.filter_map(|one| Some((dead_letters_of(one.place.topic)?, one.value))));
         Self { groups, chains: &view.chains, dead }
     }
 
@@ -144,22 +143,19 @@ struct Trimmed<'a> {
     /// Highest `min_offset` seen of each queue, and of each topic.
     queues: HashMap<(&'a str, u32), u64>,
     topics: HashMap<&'a str, u64>,
-    places: HashMap<(&'a str, &'a str), (MessagePosition<'a>, u64)>,
+    places: &'a Places<'a>,
 }
 
 impl<'a> Trimmed<'a> {
-    fn of(view: &View<'a>) -> Self {
+    fn of(view: &'a View<'a>) -> Self {
         let mut trimmed =
-            Self { queues: HashMap::new(), topics: HashMap::new(), places: HashMap::new() };
+            Self { queues: HashMap::new(), topics: HashMap::new(), places: view.places() };
         for event in view.events {
             let Action::Trimmed { topic, queue_id, min_offset } = &event.action else { continue };
             let queue = trimmed.queues.entry((topic, *queue_id)).or_default();
             *queue = (*queue).max(*min_offset);
             let all = trimmed.topics.entry(topic).or_default();
             *all = (*all).max(*min_offset);
-        }
-        if !trimmed.topics.is_empty() {
-            trimmed.places = view.places();
         }
         trimmed
     }

@@ -3,7 +3,7 @@
 //! The server chooses a queue for each message, so only messages that happen to lie in the same queue
 //! can be compared: one that was acknowledged before the send of another began lies before it.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 use super::judge::{Judge, ms};
 use super::view::{MessagePosition, Send, View};
@@ -31,22 +31,14 @@ struct Placed<'v> {
 
 /// By topic and queue, each in the order of offsets.
 fn queues<'v>(view: &'v View<'_>) -> BTreeMap<(&'v str, u32), Vec<Placed<'v>>> {
-    let places: HashMap<_, _> = view.places();
     let mut queues: BTreeMap<(&str, u32), Vec<Placed<'_>>> = BTreeMap::new();
-    // A send that repeats another one, with its message id, is stored where that was.
-    let mut firsts: HashMap<(&str, &str), &Send<'_>> = HashMap::new();
     // A delayed or half message comes into its queue later than its send, whenever that is.
     let at_once = |send: &&Send<'_>| {
         matches!(send.kind, Kind::Normal | Kind::Fifo { .. } | Kind::Lite { .. })
     };
-    for send in view.sends.iter().filter(at_once) {
-        let first = firsts.entry((send.topic, send.value)).or_insert(send);
-        if send.operation.invoke.index < first.operation.invoke.index {
-            *first = send;
-        }
-    }
-    for send in firsts.into_values() {
-        if let Some((place, line)) = places.get(&(send.topic, send.value)) {
+    // A send that repeats another one, with its message id, is stored where that was.
+    for send in view.messages.values().map(|message| &message.send).filter(at_once) {
+        if let Some((place, line)) = view.places().get(&(send.topic, send.value)) {
             let queue = queues.entry((place.topic, place.queue_id)).or_default();
             queue.push(Placed { send, place: *place, line: *line });
         }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use super::judge::Judge;
 use super::operation::{Operation, Outcome};
-use super::view::{Send, View};
+use super::view::{Message, Send, View};
 use super::{Checker, Expectations, Finding};
 use crate::history::{Action, Kind};
 
@@ -46,7 +46,7 @@ pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
 struct Transaction<'v> {
     send: &'v Send<'v>,
     /// Decisions about it, in the order of their begins.
-    ends: Vec<&'v Operation<'v>>,
+    ends: &'v [Operation<'v>],
     /// When producers were asked, and the line.
     checks_ns: Vec<(u64, u64)>,
     /// Where it was seen first: the time, the line.
@@ -55,19 +55,9 @@ struct Transaction<'v> {
 
 fn transactions<'v>(view: &'v View<'v>) -> BTreeMap<(&'v str, &'v str), Transaction<'v>> {
     let mut all: HashMap<(&str, &str), Transaction<'_>> = HashMap::new();
-    for send in view.sends.iter().filter(|send| matches!(send.kind, Kind::Half { .. })) {
-        all.entry((send.topic, send.value)).or_insert_with(|| Transaction {
-            send,
-            ends: Vec::new(),
-            checks_ns: Vec::new(),
-            shown: None,
-        });
-    }
-    for operation in &view.operations {
-        if let Action::EndTransaction { topic, value, .. } = operation.action()
-            && let Some(one) = all.get_mut(&(topic.as_str(), value.as_str()))
-        {
-            one.ends.push(operation);
+    for (key, Message { send, ends, .. }) in &view.messages {
+        if matches!(send.kind, Kind::Half { .. }) {
+            all.insert(*key, Transaction { send, ends, checks_ns: Vec::new(), shown: None });
         }
     }
     for event in view.events {
@@ -105,20 +95,20 @@ fn is_refused(operation: &Operation<'_>) -> bool {
 
 impl<'v> Transaction<'v> {
     /// Acknowledged decisions of this kind.
-    fn ok(&self, commit: bool) -> impl Iterator<Item = &&'v Operation<'v>> {
+    fn ok(&self, commit: bool) -> impl Iterator<Item = &'v Operation<'v>> {
         let ends = self.ends.iter();
         ends.filter(move |end| end.outcome() == Outcome::Ok && commits(end) == commit)
     }
 
     fn judge_shown(&self, who: &str, judge: &mut Judge) {
         let Some((shown_ns, line)) = self.shown else { return };
-        let may_commit = |end: &&&Operation<'_>| {
+        let may_commit = |end: &Operation<'_>| {
             commits(end) && end.outcome() != Outcome::Fail && end.invoke_ns() <= shown_ns
         };
-        if self.ends.iter().any(|end| may_commit(&end)) {
+        if self.ends.iter().any(may_commit) {
             return;
         }
-        let text = match (self.ok(false).next(), self.ends.iter().any(|end| commits(end))) {
+        let text = match (self.ok(false).next(), self.ends.iter().any(commits)) {
             (Some(_), _) => format!("{who} was delivered although it was rolled back"),
             (None, true) => format!("{who} was delivered before anybody could commit it"),
             (None, false) => format!("{who} was delivered and nobody committed it"),

@@ -17,10 +17,15 @@ pub struct View<'a> {
     /// Lines that end what never began.
     pub(super) stray: Vec<u64>,
     pub(crate) sends: Vec<Send<'a>>,
+    /// What happened to each message that was sent, by topic and value.
+    pub(super) messages: HashMap<(&'a str, &'a str), Message<'a>>,
+    places: Places<'a>,
     pub(crate) receives: Vec<Receive<'a>>,
     pub(super) chains: BTreeMap<Key<'a>, Chain<'a>>,
     pub(super) admins: Vec<Admin<'a>>,
     pub(super) stored: Vec<Stored<'a>>,
+    /// The line that first shows each dead letter in a replica, by group and value.
+    pub(super) dead_letters: HashMap<(&'a str, &'a str), u64>,
     pub(super) statuses: Vec<Status<'a>>,
     pub(crate) windows: Vec<Window<'a>>,
     /// Nodes that showed anything they hold.
@@ -29,6 +34,7 @@ pub struct View<'a> {
     deleted_groups: HashSet<&'a str>,
 }
 
+#[derive(Clone, Copy)]
 pub(crate) struct Send<'a> {
     pub topic: &'a str,
     pub value: &'a str,
@@ -36,6 +42,18 @@ pub(crate) struct Send<'a> {
     pub offset: Option<u64>,
     pub kind: &'a Kind,
     pub operation: Operation<'a>,
+}
+
+/// One message, however often its send was repeated.
+pub(super) struct Message<'a> {
+    /// The send that began first.
+    pub send: Send<'a>,
+    /// When any of its sends was first acknowledged.
+    pub ok_ns: Option<u64>,
+    /// In the order of their begins.
+    pub recalls: Vec<Operation<'a>>,
+    /// Commits and rollbacks of its transaction, in the order of their begins.
+    pub ends: Vec<Operation<'a>>,
 }
 
 pub(crate) struct Receive<'a> {
@@ -88,6 +106,9 @@ impl std::fmt::Display for MessagePosition<'_> {
     }
 }
 
+/// Where each value of each topic lies, and the line that first shows it.
+pub(super) type Places<'a> = HashMap<(&'a str, &'a str), (MessagePosition<'a>, u64)>;
+
 /// A value seen at a place: in a replica, or in a delivery that tells it.
 pub(super) struct Sighting<'a> {
     pub place: MessagePosition<'a>,
@@ -110,10 +131,13 @@ impl<'a> View<'a> {
             operations: Vec::new(),
             stray,
             sends: Vec::new(),
+            messages: HashMap::new(),
+            places: HashMap::new(),
             receives: Vec::new(),
             chains: chains(&operations),
             admins: Vec::new(),
             stored: Vec::new(),
+            dead_letters: HashMap::new(),
             statuses: Vec::new(),
             windows,
             replicas: BTreeSet::new(),
@@ -124,6 +148,8 @@ impl<'a> View<'a> {
         events.iter().for_each(|event| view.add_observation(event));
         view.note_deleted();
         view.operations = operations;
+        view.messages = messages(&view.sends, &view.operations);
+        view.places = places(view.sightings());
         view
     }
 
@@ -154,6 +180,9 @@ impl<'a> View<'a> {
             Action::Stored { topic, queue_id, offset, value, message_id } => {
                 let place = MessagePosition { topic, queue_id: *queue_id, offset: *offset };
                 self.stored.push(Stored { node, place, value, message_id, event });
+                if let Some(group) = dead_letters_of(topic) {
+                    self.dead_letters.entry((group, value)).or_insert(event.index);
+                }
             }
             Action::Status { term, role, leader_id, commit_index, applied_index, state_hash } => {
                 self.statuses.push(Status {
@@ -204,6 +233,18 @@ impl<'a> View<'a> {
     /// See [`View::is_topic_deleted`]: the group's progress may legitimately reset.
     pub(super) fn is_group_deleted(&self, group: &str) -> bool {
         self.deleted_groups.contains(group)
+    }
+
+    /// How consumer groups were made: name, most attempts, and whether it keeps the order. Deleted
+    /// groups are left out.
+    pub(super) fn groups(&self) -> impl Iterator<Item = (&'a str, u32, bool)> + '_ {
+        let groups = self.events.iter().filter_map(|event| match &event.action {
+            Action::Group { group, max_attempts, fifo } => {
+                Some((group.as_str(), *max_attempts, *fifo))
+            }
+            _ => None,
+        });
+        groups.filter(|(group, ..)| !self.is_group_deleted(group))
     }
 
     /// The last line that marks this part of the run.
@@ -258,14 +299,41 @@ impl<'a> View<'a> {
             .filter(|seen| !self.is_topic_deleted(seen.place.topic))
     }
 
-    /// Where each value of each topic lies, and the line that first shows it.
-    pub(super) fn places(&self) -> HashMap<(&'a str, &'a str), (MessagePosition<'a>, u64)> {
-        let mut places = HashMap::new();
-        for seen in self.sightings() {
-            places.entry((seen.place.topic, seen.value)).or_insert((seen.place, seen.line));
-        }
-        places
+    pub(super) fn places(&self) -> &Places<'a> {
+        &self.places
     }
+}
+
+fn messages<'a>(
+    sends: &[Send<'a>],
+    operations: &[Operation<'a>],
+) -> HashMap<(&'a str, &'a str), Message<'a>> {
+    let mut messages: HashMap<(&'a str, &'a str), Message<'a>> = HashMap::new();
+    for send in sends {
+        let first = Message { send: *send, ok_ns: None, recalls: Vec::new(), ends: Vec::new() };
+        let message = messages.entry((send.topic, send.value)).or_insert(first);
+        message.ok_ns = message.ok_ns.into_iter().chain(send.operation.ok_ns()).min();
+    }
+    for operation in operations {
+        match operation.action() {
+            Action::Recall { topic, value } => {
+                messages.entry((topic, value)).and_modify(|one| one.recalls.push(*operation));
+            }
+            Action::EndTransaction { topic, value, .. } => {
+                messages.entry((topic, value)).and_modify(|one| one.ends.push(*operation));
+            }
+            _ => (),
+        }
+    }
+    messages
+}
+
+fn places<'a>(sightings: impl Iterator<Item = Sighting<'a>>) -> Places<'a> {
+    let mut places = HashMap::new();
+    for seen in sightings {
+        places.entry((seen.place.topic, seen.value)).or_insert((seen.place, seen.line));
+    }
+    places
 }
 
 /// The group that gave up on what lies in this topic, if it is one for that.
