@@ -61,13 +61,7 @@ impl Sender {
             Ok(answer) => (answer["message_id"].as_str().map(str::to_owned), None),
             Err(error) => (None, Some(format!("{error:#}"))),
         };
-        let action = |message_id| Action::Send {
-            topic: self.topic.to_string(),
-            value: value.clone(),
-            message_id,
-            offset: None,
-            kind: Kind::Normal,
-        };
+        let action = |id| Action::send(&self.topic, &value, id, None, Kind::Normal);
         let phase = if sent.is_ok() { Phase::Ok } else { Phase::Unknown };
         let (begun, ended) = (action(None), action(id));
         self.sends.lock().push(Foreign { begin_ns, end_ns, begun, ended, phase, error });

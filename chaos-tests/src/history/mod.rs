@@ -229,6 +229,19 @@ pub enum Action {
     Mark { what: String },
 }
 
+impl Action {
+    /// A send, with as much as is known of it.
+    pub fn send(
+        topic: &str,
+        value: &str,
+        message_id: Option<String>,
+        offset: Option<u64>,
+        kind: Kind,
+    ) -> Self {
+        Self::Send { topic: topic.to_owned(), value: value.to_owned(), message_id, offset, kind }
+    }
+}
+
 /// Begin or end of a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

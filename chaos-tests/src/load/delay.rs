@@ -14,7 +14,6 @@ use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;
 
 use super::member::Member;
-use super::native::{Failed, end};
 use super::sender::{PAUSE, Sender};
 use super::{Context, Pace, Workload};
 use crate::cluster::now_ms;
@@ -152,10 +151,9 @@ impl Sender {
     async fn recall(&self, value: String, handle: &str) {
         let action = Action::Recall { topic: self.topic.clone(), value };
         for _ in 0..ATTEMPTS {
-            let operation = self.context.recorder.invoke(self.process, action.clone(), None);
-            let answer = self.client.recall(&self.topic, handle).await;
-            let is_refused = answer.as_ref().is_err_and(Failed::is_refusal);
-            if end(operation, action.clone(), answer) || is_refused {
+            let call = self.client.recall(&self.topic, handle);
+            let answer = self.context.record(self.process, call, |_| action.clone()).await;
+            if answer.is_ok() || answer.is_err_and(|failed| failed.is_refusal()) {
                 return;
             }
             tokio::time::sleep(PAUSE).await;

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::queue::Caller;
+use super::sender::Caller;
 use super::{Context, Pace, Workload};
 
 /// Connections to each broker: one connection may have some thousand calls under way.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use raftmq_proto::v2::{ClientType, LiteSubscriptionAction};
 
 use super::Context;
-use super::native::{Client, Delivery, Failed, Receive, Role, end};
+use super::native::{Client, Delivery, Failed, Receive, Role};
 use super::sender::PAUSE;
 use crate::history::Action;
 
@@ -86,9 +86,8 @@ impl Member {
             topic: self.topic.clone(),
             lite_topics: all.iter().cloned().collect(),
         };
-        let operation = self.context.recorder.invoke(self.process, subscribe.clone(), None);
-        let answer = self.client.subscribe((&self.group, &self.topic), action, names).await;
-        let is_done = end(operation, subscribe, answer);
+        let call = self.client.subscribe((&self.group, &self.topic), action, names);
+        let is_done = self.context.record(self.process, call, |_| subscribe.clone()).await.is_ok();
         if !is_done {
             tokio::time::sleep(PAUSE).await;
         }
@@ -114,28 +113,27 @@ impl Member {
 
     async fn receive_again(&mut self, count_max: i32) -> Vec<Delivery> {
         let attempt_id = format!("{}-{}-{}", self.group, self.process, self.attempt);
-        let action = |deliveries| Action::Receive {
-            group: self.group.clone(),
-            topic: self.topic.clone(),
-            deliveries,
-            invisible_ms: INVISIBLE.as_millis() as u64,
-            attempt_id: Some(attempt_id.clone()),
-        };
-        let operation = self.context.recorder.invoke(self.process, action(Vec::new()), None);
         let receive =
             Receive { count_max, wait: WAIT, invisible: INVISIBLE, attempt_id: &attempt_id };
-        match self.client.receive((&self.group, &self.topic), &receive).await {
-            Ok(messages) => {
-                let deliveries: Vec<Delivery> = messages.into_iter().map(Delivery::of).collect();
-                operation.ok(action(deliveries.iter().map(|one| one.seen.clone()).collect()), None);
-                deliveries
-            }
-            Err(failed) => {
-                failed.end(operation, action(Vec::new()));
-                tokio::time::sleep(PAUSE).await;
-                Vec::new()
-            }
-        }
+        let call = async {
+            let messages = self.client.receive((&self.group, &self.topic), &receive).await?;
+            Ok::<Vec<Delivery>, Failed>(messages.into_iter().map(Delivery::of).collect())
+        };
+        let recorded = self.context.record(self.process, call, |answer| Action::Receive {
+            group: self.group.clone(),
+            topic: self.topic.clone(),
+            deliveries: match answer {
+                Some(Ok(deliveries)) => deliveries.iter().map(|one| one.seen.clone()).collect(),
+                _ => Vec::new(),
+            },
+            invisible_ms: INVISIBLE.as_millis() as u64,
+            attempt_id: Some(attempt_id.clone()),
+        });
+        let Ok(deliveries) = recorded.await else {
+            tokio::time::sleep(PAUSE).await;
+            return Vec::new();
+        };
+        deliveries
     }
 
     /// Whether it certainly counts.
@@ -146,9 +144,8 @@ impl Member {
             value: delivery.seen.value.clone(),
             attempt: delivery.seen.attempt,
         };
-        let operation = self.context.recorder.invoke(self.process, action.clone(), None);
-        let answer = self.client.ack((&self.group, &self.topic), delivery).await;
-        end(operation, action, answer)
+        let call = self.client.ack((&self.group, &self.topic), delivery);
+        self.context.record(self.process, call, |_| action.clone()).await.is_ok()
     }
 
     /// The message comes again after this time, counted from now on. Whether it certainly does; the delivery
@@ -161,10 +158,8 @@ impl Member {
             attempt: delivery.seen.attempt,
             invisible_ms: invisible.as_millis() as u64,
         };
-        let operation = self.context.recorder.invoke(self.process, action.clone(), None);
-        let names = (&*self.group, &*self.topic);
-        let answer = self.client.change_invisible(names, delivery, invisible).await;
-        end(operation, action, answer.map_err(Failed::of_replaced_handle))
+        let call = self.client.change_invisible((&self.group, &self.topic), delivery, invisible);
+        self.context.record(self.process, call, |_| action.clone()).await.is_ok()
     }
 
     /// The message is to be a dead letter. Whether it certainly is.
@@ -175,8 +170,7 @@ impl Member {
             value: delivery.seen.value.clone(),
             attempt: delivery.seen.attempt,
         };
-        let operation = self.context.recorder.invoke(self.process, action.clone(), None);
-        let answer = self.client.give_up((&self.group, &self.topic), delivery).await;
-        end(operation, action, answer.map_err(Failed::of_replaced_handle))
+        let call = self.client.give_up((&self.group, &self.topic), delivery);
+        self.context.record(self.process, call, |_| action.clone()).await.is_ok()
     }
 }

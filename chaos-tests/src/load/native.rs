@@ -23,7 +23,8 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::history::{self, Action, Operation};
+use super::Context;
+use crate::history::{self, Action};
 
 /// For an answer, without what the server was asked to wait.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -53,27 +54,31 @@ impl Failed {
 
     /// The same for what replaces the handle it names: a broker that lost the leader's answer on the way
     /// asks again, with the handle that is replaced by then. It may have taken effect.
-    pub(super) fn of_replaced_handle(mut self) -> Self {
+    fn of_replaced_handle(mut self) -> Self {
         self.is_not_done &= self.code != Some(Code::InvalidReceiptHandle);
         self
     }
-
-    /// Ends an operation as what it was.
-    pub(super) fn end(&self, operation: Operation, action: Action) {
-        match self.is_not_done {
-            true => operation.fail(action, self.text.clone()),
-            false => operation.unknown(action, self.text.clone()),
-        }
-    }
 }
 
-/// Ends an operation as its call did. Whether it certainly took effect.
-pub(super) fn end(operation: Operation, action: Action, answer: Result<(), Failed>) -> bool {
-    match &answer {
-        Ok(()) => operation.ok(action, None),
-        Err(failed) => failed.end(operation, action),
+impl Context {
+    /// Makes a call, and records it as an operation of `process`. `action` says what the history is
+    /// to show: at the begin, without an answer, and at the end, with it.
+    pub(super) async fn record<T>(
+        &self,
+        process: u32,
+        call: impl Future<Output = Result<T, Failed>>,
+        action: impl Fn(Option<&Result<T, Failed>>) -> Action,
+    ) -> Result<T, Failed> {
+        let operation = self.recorder.invoke(process, action(None), None);
+        let answer = call.await;
+        let ended = action(Some(&answer));
+        match &answer {
+            Ok(_) => operation.ok(ended, None),
+            Err(failed) if failed.is_not_done => operation.fail(ended, failed.text.clone()),
+            Err(failed) => operation.unknown(ended, failed.text.clone()),
+        }
+        answer
     }
-    answer.is_ok()
 }
 
 /// A question about a half message.
@@ -263,7 +268,7 @@ impl Client {
             .call(TIMEOUT, async |mut broker| broker.change_invisible_duration(request).await)
             .await?
             .into_inner();
-        self.judge(answer.status)?;
+        self.judge(answer.status).map_err(Failed::of_replaced_handle)?;
         delivery.receipt_handle = answer.receipt_handle;
         Ok(())
     }
@@ -295,7 +300,7 @@ impl Client {
         {
             status.set_code(Code::InvalidReceiptHandle);
         }
-        self.judge(status)
+        self.judge(status).map_err(Failed::of_replaced_handle)
     }
 
     /// Changes to which lite topics this client subscribes.

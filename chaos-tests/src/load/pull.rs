@@ -17,11 +17,11 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::member::WAIT;
-use super::native::{Client, Delivery, Failed, Role, end};
+use super::native::{Client, Delivery, Failed, Role};
 use super::queue::send_all;
 use super::sender::PAUSE;
 use super::{Context, Queue, Workload};
-use crate::history::{Action, Operation};
+use crate::history::Action;
 
 /// A call that was given up takes no effect after this: longer than any broker stalls.
 const SETTLED: Duration = Duration::from_secs(12);
@@ -132,70 +132,55 @@ impl Puller {
         }
     }
 
-    fn invoke(&self, action: Action) -> Operation {
-        self.context.recorder.invoke(self.process, action, None)
-    }
-
     /// The place that was left with the server, or the beginning.
-    async fn find_place(&mut self) -> Option<u64> {
-        let action = |offset| Action::GetOffset {
+    async fn find_place(&self) -> Option<u64> {
+        let call = async {
+            let offset = self.client.get_offset((&self.group, &self.topic), self.queue_id).await?;
+            let min_offset = self.client.first_offset(&self.topic, self.queue_id).await?;
+            // Retention moves the offset of a group that it overtakes.
+            if min_offset > 0 {
+                let (topic, queue_id) = (self.topic.clone(), self.queue_id);
+                let trimmed = Action::Trimmed { topic, queue_id, min_offset };
+                self.context.recorder.observe(trimmed, None);
+            }
+            Ok::<_, Failed>((offset, min_offset))
+        };
+        let recorded = self.context.record(self.process, call, |answer| Action::GetOffset {
             group: self.group.clone(),
             topic: self.topic.clone(),
             queue_id: self.queue_id,
-            offset,
+            offset: if let Some(Ok((offset, _))) = answer { *offset } else { None },
+        });
+        let Ok((offset, min_offset)) = recorded.await else {
+            tokio::time::sleep(PAUSE).await;
+            return None;
         };
-        let operation = self.invoke(action(None));
-        let asked = async {
-            let offset = self.client.get_offset((&self.group, &self.topic), self.queue_id).await?;
-            Ok::<_, Failed>((offset, self.client.first_offset(&self.topic, self.queue_id).await?))
-        };
-        match asked.await {
-            Ok((offset, min_offset)) => {
-                // Retention moves the offset of a group that it overtakes.
-                if min_offset > 0 {
-                    let (topic, queue_id) = (self.topic.clone(), self.queue_id);
-                    self.context
-                        .recorder
-                        .observe(Action::Trimmed { topic, queue_id, min_offset }, None);
-                }
-                operation.ok(action(offset), None);
-                Some(offset.unwrap_or(min_offset))
-            }
-            Err(failed) => {
-                failed.end(operation, action(None));
-                tokio::time::sleep(PAUSE).await;
-                None
-            }
-        }
+        Some(offset.unwrap_or(min_offset))
     }
 
     /// Returns how many messages arrived, and where to resume.
-    async fn pull(&mut self, from_offset: u64) -> Option<(usize, u64)> {
-        let action = |deliveries, next_offset| Action::Pull {
-            group: self.group.clone(),
-            topic: self.topic.clone(),
-            queue_id: self.queue_id,
-            from_offset,
-            deliveries,
-            next_offset,
+    async fn pull(&self, from_offset: u64) -> Option<(usize, u64)> {
+        let call = self.client.pull((&self.group, &self.topic), self.queue_id, from_offset, WAIT);
+        let recorded = self.context.record(self.process, call, |answer| {
+            let (messages, next_offset) = match answer {
+                Some(Ok((messages, next))) => (messages.clone(), *next),
+                _ => (Vec::new(), None),
+            };
+            Action::Pull {
+                group: self.group.clone(),
+                topic: self.topic.clone(),
+                queue_id: self.queue_id,
+                from_offset,
+                deliveries: messages.into_iter().map(|one| Delivery::of(one).seen).collect(),
+                next_offset,
+            }
+        });
+        let Ok((messages, next)) = recorded.await else {
+            tokio::time::sleep(PAUSE).await;
+            return None;
         };
-        let operation = self.invoke(action(Vec::new(), None));
-        let names = (&*self.group, &*self.topic);
-        match self.client.pull(names, self.queue_id, from_offset, WAIT).await {
-            Ok((messages, next)) => {
-                let deliveries = messages.into_iter().map(|one| Delivery::of(one).seen);
-                let deliveries: Vec<_> = deliveries.collect();
-                let count = deliveries.len();
-                operation.ok(action(deliveries, next), None);
-                // Without one the answer is of no use, which the checker finds.
-                Some((count, next.unwrap_or(from_offset + count as u64)))
-            }
-            Err(failed) => {
-                failed.end(operation, action(Vec::new(), None));
-                tokio::time::sleep(PAUSE).await;
-                None
-            }
-        }
+        // Without one the answer is of no use, which the checker finds.
+        Some((messages.len(), next.unwrap_or(from_offset + messages.len() as u64)))
     }
 
     /// Leaves a place with the server, unless an earlier one may still arrive there.
@@ -209,12 +194,11 @@ impl Puller {
             queue_id: self.queue_id,
             offset,
         };
-        let operation = self.invoke(action.clone());
-        let names = (&*self.group, &*self.topic);
-        let answer = self.client.update_offset(names, self.queue_id, offset).await;
+        let call = self.client.update_offset((&self.group, &self.topic), self.queue_id, offset);
+        let answer = self.context.record(self.process, call, |_| action.clone()).await;
         if answer.as_ref().is_err_and(|failed| !failed.is_not_done) {
             self.unsettled_until = Instant::now() + SETTLED;
         }
-        end(operation, action, answer)
+        answer.is_ok()
     }
 }

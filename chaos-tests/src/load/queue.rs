@@ -2,23 +2,20 @@
 //! must come again, some are sent twice with the same message id and must be stored once.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use raftmq::client::{Outcome, OutgoingMessage, Producer, ProducerOptions};
+use raftmq::client::OutgoingMessage;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;
 
 use super::member::Member;
+use super::sender::Caller;
 use super::{Context, Pace, Workload};
-use crate::history::{Action, Kind};
 
 /// Receives that may be under way.
 pub(super) const RECEIVERS: u64 = 16;
 /// Which share of acknowledged sends is sent again, 0 to 1.
 const RESEND: f64 = 0.02;
-/// Before a client that did not find a broker is started again.
-const START_PAUSE: Duration = Duration::from_millis(200);
 
 /// The workload.
 #[derive(Clone, Debug)]
@@ -82,67 +79,6 @@ async fn send(producer: Caller, queue: Queue, pace: Arc<Pace>, mut random: ChaCh
         let message = OutgoingMessage::new(format!("{value:<width$}", width = queue.body_bytes));
         if producer.send(&message).await.is_ok() && random.random_bool(RESEND) {
             _ = producer.send(&message).await;
-        }
-    }
-}
-
-/// Sends with the client library, which finds the brokers by the name servers: one call at a time, each of
-/// which is an operation of the history.
-#[derive(Clone)]
-pub(super) struct Caller {
-    producer: Arc<Producer>,
-    topic: String,
-    pub(super) context: Context,
-    pub(super) process: u32,
-}
-
-impl Caller {
-    /// With a client of its own, as soon as that finds a broker. None: the run is over.
-    pub(super) async fn start(context: &Context, topic: &str) -> Option<Self> {
-        let options = ProducerOptions::new(context.endpoints.clone(), topic);
-        let producer = loop {
-            if let Ok(producer) = Producer::start(options.clone()).await {
-                break producer;
-            }
-            // It may begin in the middle of a fault.
-            tokio::select! {
-                () = context.stop.cancelled() => return None,
-                () = tokio::time::sleep(START_PAUSE) => (),
-            }
-        };
-        let (topic, process) = (topic.to_owned(), context.recorder.process());
-        Some(Self { producer: Arc::new(producer), topic, context: context.clone(), process })
-    }
-
-    /// Another caller with the same client.
-    pub(super) fn another(&self) -> Self {
-        Self { process: self.context.recorder.process(), ..self.clone() }
-    }
-
-    /// The value in the history is the body without the spaces at its end.
-    pub(super) async fn send(&self, message: &OutgoingMessage) -> Result<(), Outcome> {
-        let action = |message_id, offset| Action::Send {
-            topic: self.topic.clone(),
-            value: String::from_utf8_lossy(&message.body).trim_end().to_owned(),
-            message_id: Some(message_id),
-            offset,
-            kind: Kind::Normal,
-        };
-        let begun = action(message.id.to_string(), None);
-        let operation = self.context.recorder.invoke(self.process, begun.clone(), None);
-        match self.producer.send(message).await {
-            Ok(sent) => {
-                let offset = u64::try_from(sent.queue_offset).ok();
-                operation.ok(action(sent.message_id, offset), Some(sent.broker_name));
-                Ok(())
-            }
-            Err(error) => {
-                match error.outcome() {
-                    Outcome::NotDone => operation.fail(begun, error.to_string()),
-                    Outcome::Unknown => operation.unknown(begun, error.to_string()),
-                }
-                Err(error.outcome())
-            }
         }
     }
 }

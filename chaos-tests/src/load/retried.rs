@@ -15,7 +15,8 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;
 
-use super::queue::{Caller, receive_all};
+use super::queue::receive_all;
+use super::sender::Caller;
 use super::{Context, Pace, Queue, Workload};
 
 /// Copies at the same time.

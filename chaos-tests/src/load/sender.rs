@@ -1,9 +1,9 @@
-//! A producer that makes its own gRPC calls, one at a time. Each call is an operation of the history.
+//! Producers that make one call at a time. Each call is an operation of the history.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmq::client::MessageId;
+use raftmq::client::{MessageId, Outcome, OutgoingMessage, Producer, ProducerOptions};
 use raftmq_proto::v2::SendResultEntry;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -16,7 +16,10 @@ use crate::history::{Action, Kind};
 pub(super) const PAUSE: Duration = Duration::from_millis(50);
 /// For the last message to be acknowledged, once no further ones are sent.
 const LAST_LIMIT: Duration = Duration::from_secs(30);
+/// Before a client that did not find a broker is started again.
+const START_PAUSE: Duration = Duration::from_millis(200);
 
+/// Sends with its own gRPC calls.
 #[derive(Clone)]
 pub(super) struct Sender {
     pub(super) client: Arc<Client>,
@@ -42,25 +45,20 @@ impl Sender {
     /// None: it was given up.
     pub(super) async fn send(&self, value: &str, kind: &Kind) -> Option<(String, SendResultEntry)> {
         let id = MessageId::generate().to_string();
+        // The others come into their queue later.
+        let is_stored = matches!(kind, Kind::Fifo { .. } | Kind::Lite { .. });
         let mut stopped_at = None;
         loop {
-            let action = |offset| Action::Send {
-                topic: self.topic.clone(),
-                value: value.to_owned(),
-                message_id: Some(id.clone()),
-                offset,
-                kind: kind.clone(),
-            };
-            let operation = self.context.recorder.invoke(self.process, action(None), None);
-            match self.client.send(message(&self.topic, &id, value, kind)).await {
-                Ok(entry) => {
-                    // The others come into their queue later.
-                    let is_stored = matches!(kind, Kind::Fifo { .. } | Kind::Lite { .. });
-                    let offset = u64::try_from(entry.offset).ok().filter(|_| is_stored);
-                    operation.ok(action(offset), None);
-                    return Some((id, entry));
-                }
-                Err(failed) => failed.end(operation, action(None)),
+            let call = self.client.send(message(&self.topic, &id, value, kind));
+            let recorded = self.context.record(self.process, call, |answer| {
+                let offset = match answer {
+                    Some(Ok(entry)) if is_stored => u64::try_from(entry.offset).ok(),
+                    _ => None,
+                };
+                Action::send(&self.topic, value, Some(id.clone()), offset, kind.clone())
+            });
+            if let Ok(entry) = recorded.await {
+                return Some((id, entry));
             }
             if self.context.stop.is_cancelled()
                 && stopped_at.get_or_insert_with(Instant::now).elapsed() > LAST_LIMIT
@@ -68,6 +66,62 @@ impl Sender {
                 return None;
             }
             tokio::time::sleep(PAUSE).await;
+        }
+    }
+}
+
+/// Sends with the client library, which finds the brokers by the name servers.
+#[derive(Clone)]
+pub(super) struct Caller {
+    producer: Arc<Producer>,
+    topic: String,
+    pub(super) context: Context,
+    pub(super) process: u32,
+}
+
+impl Caller {
+    /// With a client of its own, as soon as that finds a broker. None: the run is over.
+    pub(super) async fn start(context: &Context, topic: &str) -> Option<Self> {
+        let options = ProducerOptions::new(context.endpoints.clone(), topic);
+        let producer = loop {
+            if let Ok(producer) = Producer::start(options.clone()).await {
+                break producer;
+            }
+            // It may begin in the middle of a fault.
+            tokio::select! {
+                () = context.stop.cancelled() => return None,
+                () = tokio::time::sleep(START_PAUSE) => (),
+            }
+        };
+        let (topic, process) = (topic.to_owned(), context.recorder.process());
+        Some(Self { producer: Arc::new(producer), topic, context: context.clone(), process })
+    }
+
+    /// Another caller with the same client.
+    pub(super) fn another(&self) -> Self {
+        Self { process: self.context.recorder.process(), ..self.clone() }
+    }
+
+    /// The value in the history is the body without the spaces at its end.
+    pub(super) async fn send(&self, message: &OutgoingMessage) -> Result<(), Outcome> {
+        let body = String::from_utf8_lossy(&message.body);
+        let value = body.trim_end();
+        let action = |id, offset| Action::send(&self.topic, value, Some(id), offset, Kind::Normal);
+        let begun = action(message.id.to_string(), None);
+        let operation = self.context.recorder.invoke(self.process, begun.clone(), None);
+        match self.producer.send(message).await {
+            Ok(sent) => {
+                let offset = u64::try_from(sent.queue_offset).ok();
+                operation.ok(action(sent.message_id, offset), Some(sent.broker_name));
+                Ok(())
+            }
+            Err(error) => {
+                match error.outcome() {
+                    Outcome::NotDone => operation.fail(begun, error.to_string()),
+                    Outcome::Unknown => operation.unknown(begun, error.to_string()),
+                }
+                Err(error.outcome())
+            }
         }
     }
 }

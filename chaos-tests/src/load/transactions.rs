@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::member::Member;
-use super::native::{Check, Failed, Transaction, end, value};
+use super::native::{Check, Transaction, value};
 use super::observe::undecided;
 use super::queue::receive;
 use super::sender::{PAUSE, Sender};
@@ -212,18 +212,17 @@ impl Sender {
     /// Tells how it ended, until that is answered.
     async fn end(&self, value: &str, transaction: &Transaction, commit: bool, checked: bool) {
         for _ in 0..ATTEMPTS {
-            let action = |refused| Action::EndTransaction {
-                topic: self.topic.clone(),
-                value: value.to_owned(),
-                commit,
-                checked,
-                refused,
-            };
-            let operation = self.context.recorder.invoke(self.process, action(false), None);
-            let ended = self.client.end_transaction(&self.topic, transaction, commit, checked);
-            let answer = ended.await;
-            let is_refused = answer.as_ref().is_err_and(Failed::is_refusal);
-            if end(operation, action(is_refused), answer) || is_refused {
+            let call = self.client.end_transaction(&self.topic, transaction, commit, checked);
+            let recorded =
+                self.context.record(self.process, call, |answer| Action::EndTransaction {
+                    topic: self.topic.clone(),
+                    value: value.to_owned(),
+                    commit,
+                    checked,
+                    refused: matches!(answer, Some(Err(failed)) if failed.is_refusal()),
+                });
+            let answer = recorded.await;
+            if answer.is_ok() || answer.is_err_and(|failed| failed.is_refusal()) {
                 return;
             }
             tokio::time::sleep(PAUSE).await;
