@@ -283,6 +283,32 @@ fn the_first_minutes_with_dev() {
     assert_eq!(dev.terminate().code(), Some(0));
 }
 
+#[test]
+fn the_commands_of_the_readme_work() {
+    let mut blocks = include_str!("../../../README.md").split("```").skip(1).step_by(2);
+    let block = blocks.find(|block| block.contains("raftmq topic create")).unwrap();
+    let (_language, commands) = block.split_once('\n').unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    // Where `make run` leaves the binary.
+    let release = dir.path().join("target/release");
+    std::fs::create_dir_all(&release).unwrap();
+    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_raftmq"), release.join("raftmq")).unwrap();
+    let (_dev, port) = start_dev(&dir.path().join("data"), &[]);
+
+    let pasted = Command::new("/bin/sh")
+        .args(["-ec", commands])
+        .current_dir(dir.path())
+        .env_clear()
+        .env("PATH", "/usr/bin:/bin")
+        .env("RAFTMQ_ENDPOINT", format!("127.0.0.1:{port}"))
+        .env("RAFTMQ_ADMIN", format!("127.0.0.1:{}", port + 102))
+        .output()
+        .unwrap();
+    assert_eq!(pasted.code(), 0, "{}{}", pasted.out(), pasted.err());
+    // The body has a line of its own. The hint of `topic create` has the word too.
+    assert!(pasted.out().lines().any(|line| line.trim() == "hello"), "{}", pasted.out());
+}
+
 /// Each without the header that says who calls, which every broker refuses first.
 #[tokio::test]
 async fn every_call_at_a_name_server_gets_to_a_broker() {
