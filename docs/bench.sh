@@ -31,6 +31,8 @@ send() { # endpoint, further options
 # Processor time of all threads of a process, in nanoseconds: short wake-ups escape the tick counters.
 processor_ns() { cat "/proc/$1"/task/*/schedstat | awk '{ ns += $1 } END { printf "%.0f", ns }'; }
 
+written_bytes() { awk '/^write_bytes/ { print $2 }' "/proc/$1/io"; }
+
 start_group() { # number of nodes
     "$raftmq" dev --nodes "$1" --port "$port" --data-dir "$work/data-$1" >"$work/dev.log" 2>&1 &
     pids+=($!)
@@ -61,7 +63,9 @@ for side in $turns; do
 
     for nodes in 1 3; do
         start_group "$nodes"
-        send "127.0.0.1:$port" --concurrency 256 --seconds "$seconds" >>"$work/send-$nodes.json"
+        before=$(written_bytes "${pids[-1]}")
+        send "127.0.0.1:$port" --concurrency 256 --seconds "$seconds" --warmup-seconds 0 >>"$work/send-$nodes.json"
+        echo "{\"bytes\": $(($(written_bytes "${pids[-1]}") - before))}" >>"$work/written-$nodes.json"
         send "127.0.0.1:$port" --concurrency 1 --connections 1 --seconds 3 >>"$work/send-$nodes-1.json"
         send "127.0.0.1:$port" --concurrency 32 --messages-per-request 32 --seconds "$seconds" \
             >>"$work/send-$nodes-batch.json"
@@ -72,6 +76,16 @@ for side in $turns; do
         fi
         "$new" bench receive --endpoint "127.0.0.1:$port" --topic bench --group bench \
             --seconds "$seconds" --output json >>"$work/receive-$nodes.json"
+        if [ "$nodes" = 3 ]; then
+            "$raftmq" topic create ordered --type fifo >/dev/null
+            "$raftmq" group create ordered --fifo >/dev/null
+            "$new" bench send --endpoint "127.0.0.1:$port" --topic ordered --message-groups 1000 --concurrency 32 \
+                --messages-per-request 32 --seconds "$seconds" >/dev/null
+            for receives in 1 32; do
+                "$new" bench receive --endpoint "127.0.0.1:$port" --topic ordered --group ordered --concurrency "$receives" \
+                    --seconds 1.5 --output json >>"$work/fifo-$receives.json"
+            done
+        fi
         "$raftmq" topic create steady >/dev/null
         "$raftmq" group create steady >/dev/null
         "$new" bench end-to-end --endpoint "127.0.0.1:$port" --topic steady --group steady --rate 1000 \
@@ -79,7 +93,7 @@ for side in $turns; do
         if [ ! -e "$work/idle.json" ] && [ "$nodes" = 3 ]; then
             # An idle cluster after all that: memory, and processor time over ten seconds.
             pid=${pids[-1]}
-            sleep 10
+            sleep 20
             before=$(processor_ns "$pid")
             sleep 10
             after=$(processor_ns "$pid")

@@ -3,7 +3,7 @@
 Writes two tables into docs/performance.md, and latency against load into docs/latency.svg.
 
 Each row of the first table is the median of three rounds of BENCH_SECONDS (default 5). Each Java client is measured
-once, for three times as long.
+once, for three times as long. With OLD=path/to/raftmq, three nodes of that program are measured, too.
 """
 
 import contextlib
@@ -23,9 +23,8 @@ SECONDS = os.environ.get("BENCH_SECONDS", "5")
 PORT = os.environ.get("BENCH_PORT", "9081")
 IN_FLIGHT = [1, 16, 64, 256]
 ROUNDS = 3
-# The warm-up ends when the best rate has not risen by 5 % for this long.
-WARM_AFTER_S = 45
-WARM_UP_MAX_S = 300
+# On two cores, Java takes minutes to compile what it uses most.
+WARM_UP_S = 180
 # What starts each, and how many times as fast as the first one it is to be at each number in flight.
 SERVERS = {
     "RocketMQ, one broker, no fsync": ("debug/chaos rocketmq --runs", None),
@@ -33,6 +32,8 @@ SERVERS = {
     "RaftMQ, one node": (f"release/raftmq dev --nodes 1 --port {PORT} --data-dir", [1.5, 2, 3, 5]),
     "RaftMQ, three nodes": (f"release/raftmq dev --nodes 3 --port {PORT} --data-dir", [1, 1, 2, 3]),
 }
+if OLD := os.environ.get("OLD"):
+    SERVERS["RaftMQ, three nodes, before"] = (f"{Path(OLD).resolve()} dev --nodes 3 --port {PORT} --data-dir", None)
 # Also measured with the official Java clients. The second is to be at least as fast as the first.
 WITH_JAVA = ["RocketMQ, one broker, no fsync", "RaftMQ, three nodes"]
 JAVA_WARM_UP_S = 45
@@ -73,16 +74,12 @@ def send(endpoint, in_flight):
 
 
 def warm_up(endpoint):
-    """Sends until the rate levels off: on two cores, Java takes minutes to compile what it uses most."""
-    best, started = 0, time.monotonic()
-    risen = started
-    while time.monotonic() < min(risen + WARM_AFTER_S, started + WARM_UP_MAX_S):
+    started = time.monotonic()
+    while time.monotonic() < started + WARM_UP_S:
         # A proxy that has just started may be too slow for the first call.
         with contextlib.suppress(subprocess.CalledProcessError):
             rate = send(endpoint, 16)["messages_per_s"]
-            if rate > 1.05 * best:
-                best, risen = rate, time.monotonic()
-                print(f"warming up for {risen - started:.0f} s: {rate:,.0f}/s", file=sys.stderr)
+            print(f"warming up for {time.monotonic() - started:.0f} s: {rate:,.0f}/s", file=sys.stderr)
 
 
 def one_round(pid, endpoint, in_flight):
@@ -168,12 +165,12 @@ def plot(measured):
         yield f'<text x="{x(rate):.0f}" y="{height + 18}" text-anchor="middle">{rate:,}</text>'
     yield f'<text x="{width / 2:.0f}" y="{height + 38}" text-anchor="middle">messages a second; the points are 1, 16, 64 and 256 requests in flight</text>'
     for place, (name, line) in enumerate(measured.items()):
-        color = ["#c0392b", "#e67e22", "#2980b9", "#27ae60"][place % 4]
+        color = ["#c0392b", "#e67e22", "#2980b9", "#27ae60", "#7f8c8d"][place]
         at = [(round(x(it["messages_per_s"])), round(y(it["p50_us"]))) for it in line]
         points = " ".join(f"{across},{up}" for across, up in at)
         yield f'<polyline points="{points}" fill="none" stroke="{color}" stroke-width="2"/>'
         yield "".join(f'<circle cx="{across}" cy="{up}" r="3" fill="{color}"/>' for across, up in at)
-        yield f'<text x="{width - 5}" y="{height - 65 + 16 * place}" text-anchor="end" fill="{color}">{name}</text>'
+        yield f'<text x="{width - 5}" y="{height - 75 + 16 * place}" text-anchor="end" fill="{color}">{name}</text>'
     yield "</svg>"
 
 

@@ -71,6 +71,8 @@ row("one node, one at a time", "send-1-1")
 row("three nodes, one at a time", "send-3-1")
 row("one node, receive and acknowledge", "receive-1")
 row("three nodes, receive and acknowledge", "receive-3")
+row("three nodes, the same in a FIFO group with 1,000 message groups", "fifo-32")
+row("three nodes, the same FIFO group, one receive at a time", "fifo-1")
 row("one node, 1000 a second, from send to receipt", "steady-1")
 row("three nodes, 1000 a second, from send to receipt", "steady-3")
 print()
@@ -87,6 +89,10 @@ for title, name in [("one node", "send-1"), ("three nodes", "send-3")]:
         print(f"| {title}, remoting protocol, of the gRPC rate | at least 150 % | {classic:.0f} % |")
 written = 100 * 3 * median("send-3-batch", "messages_per_s") * 1024 / 1e6 / median("disk", "sequential_mb_per_s")
 print(f"| 32 x 32 messages a request, bytes on three nodes, of what the disk writes | at least 60 % | {written:.0f} % |")
+caught_up = 100 * median("receive-3", "messages_per_s") / median("send-3-batch", "messages_per_s")
+print(f"| three nodes, receive and acknowledge, of the rate of sends in requests of 32 | at least 100 % | {caught_up:.0f} % |")
+per_byte = [it["bytes"] / 3 / 1024 / sent["messages"] for it, sent in zip(lines("written-3"), lines("send-3"))]
+print(f"| bytes to disk for each body byte, on each of three nodes, 256 in flight | at most 1.25 | {statistics.median(per_byte):.2f} |")
 steady = [median("steady-3", key) / 1e3 for key in ("p50_us", "p99_us")]
 print(f"| 1000 a second, three nodes, p50 and p99 | under 2 and 10 ms | {steady[0]:.1f} and {steady[1]:.1f} ms |")
 print(
