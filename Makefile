@@ -158,10 +158,11 @@ planted-patch:
 	git -C $(PLANTED)/tree add --intent-to-add --all
 	git -C $(PLANTED)/tree diff > $(PLANTED_PATCH)
 
-# Shows that each planted bug is caught by its drill.
+# Shows that each planted bug is caught by its drill. The smallest test of cli brings its program along, with the features
+# that dependencies have in sim-selftest.
 selftest: export JUDGE_SPEED := 1
 selftest: build planted
-	$(IN_PLANTED) $(CARGO) build --workspace --locked --bin raftmq
+	$(IN_PLANTED) $(WORKSPACE) --no-run --test docs
 	rm -rf $(CARGO_TARGET_DIR)/chaos/selftest
 	RAFTMQ_BIN=$(PLANTED)/target/debug/raftmq $(CHAOS)/selftest selftest --jobs 3
 
