@@ -10,6 +10,7 @@
 # make bench      measure, and write the table in docs/performance.md; with OLD=path/to/raftmq compare the two, in turns
 # make bench-scale  the same under background load, all of it or ROWS="topics backlog"
 # make bench-peers  sends to and reads from RaftMQ and Apache RocketMQ, side by side (downloads; 20 minutes)
+# make object-store  backups and tiered storage against MinIO, with figures; RAFTMQ=path/to/raftmq builds nothing
 # make k8s-test   install into a real Kubernetes, kill and roll it under load (needs root, K8S_LAB)
 # make upgrade    go back to the version in OLD=path/to/raftmq and up again, under load (needs Java and Maven)
 # make release    archives of this version in target/release-VERSION (docs/upgrades.md)
@@ -191,12 +192,18 @@ released-data: build
 backup-large: build
 	BACKUP_GB=$(BACKUP_GB) $(TEST) --test processes -- a_large_group_comes_back_whole --nocapture
 
-# Backups in object stores: a feature with many crates that nothing else needs, so in a target of its own.
+# Backups and tiered storage in object stores: a feature with many crates that nothing else needs, so in a target of its
+# own. Where there is no MinIO, micromamba installs one.
+object-store: export CARGO_TARGET_DIR := $(CARGO_TARGET_DIR)/object-store
+object-store: export PATH := $(PATH):$(TOOLS)/minio/bin
 object-store: setup
-	CARGO_TARGET_DIR=$(CARGO_TARGET_DIR)/object-store \
-		$(CARGO) test --locked -p raftmq --features object-store --bin raftmq -- backup
-	CARGO_TARGET_DIR=$(CARGO_TARGET_DIR)/object-store \
-		$(CARGO) test --locked -p raftmq-raft-store --features object-store --lib -- objects
+	command -v $${MINIO:-minio} > /dev/null || micromamba create --quiet --yes -p $(TOOLS)/minio -c conda-forge minio-server
+ifndef RAFTMQ
+	$(CARGO) test --locked -p raftmq --features object-store --bin raftmq -- backup
+	$(CARGO) test --locked -p raftmq-raft-store --features object-store --lib -- objects
+	$(CARGO) build --release --locked -p raftmq --features object-store
+endif
+	python3 docs/bench_object_store.py $(or $(RAFTMQ),$(CARGO_TARGET_DIR)/release/raftmq)
 
 # Neither a panic, nor much memory, nor much time, whatever the bytes are. What breaks one is kept in fuzz/artifacts.
 # RUSTC_BOOTSTRAP: the flags that this needs are not stable.

@@ -1,0 +1,350 @@
+"""Checks backups and tiered storage against an S3 server, and measures tiered storage. Takes about three minutes.
+
+The argument is a release build of raftmq with the feature object-store. The server is MinIO: $MINIO, or `minio` on the
+PATH. A proxy in this script makes the link to it slow, so that the link is the limit and not the processors.
+Exit code 1 means that a check failed. Figures never fail it.
+"""
+
+import contextlib
+import hashlib
+import hmac
+import http.client
+import json
+import os
+import queue
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+MIB = 1 << 20
+# Each way, for all connections together.
+LINK_BYTES_PER_S, LINK_DELAY_S = 100_000_000 // 8, 0.01
+BODY, BACKLOG, SEGMENT = 16 << 10, 192 * MIB, 16 * MIB
+# The steady load: messages of 1 KiB.
+RATE, SECONDS = 500, 10
+KEY, SECRET = "raftmq", os.urandom(16).hex()
+BACKUPS, TIER = "s3://bucket/backups", "s3://bucket/tier"
+
+
+class Link:
+    """One direction of the slow link."""
+
+    def __init__(self):
+        self.lock, self.free_at, self.bytes = threading.Lock(), 0, 0
+
+    def take(self, source, chunks):
+        with contextlib.suppress(OSError):
+            while chunk := source.recv(1 << 16):
+                with self.lock:
+                    self.free_at = max(self.free_at, time.monotonic()) + len(chunk) / LINK_BYTES_PER_S
+                    self.bytes += len(chunk)
+                    due = self.free_at + LINK_DELAY_S
+                chunks.put((due, chunk))
+        chunks.put(None)
+
+    def carry(self, source, target):
+        target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        chunks = queue.Queue(4)
+        thread(self.take, source, chunks)
+        for due, chunk in iter(chunks.get, None):
+            time.sleep(max(0, due - time.monotonic()))
+            with contextlib.suppress(OSError):
+                target.sendall(chunk)
+        with contextlib.suppress(OSError):
+            target.shutdown(socket.SHUT_WR)
+
+
+def thread(work, *arguments):
+    started = threading.Thread(target=work, args=arguments, daemon=True)
+    started.start()
+    return started
+
+
+def proxy(listener):
+    def connect(client):
+        with client, contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", MINIO_PORT)) as server:
+            requests = thread(UP.carry, client, server)
+            DOWN.carry(server, client)
+            requests.join()
+
+    while True:
+        thread(connect, listener.accept()[0])
+
+
+def free_ports():
+    """Below those of outgoing connections, which could take one while its server restarts."""
+    for port in range(20000 + os.getpid() % 9000, 32768):
+        with contextlib.suppress(OSError):
+            socket.create_server(("127.0.0.1", port)).close()
+            yield port
+
+
+def request(port, path, method="GET", body=None, headers=None):
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=20)) as connection:
+        connection.request(method, path, body, headers or {})
+        answer = connection.getresponse()
+        if answer.status != 200:
+            raise OSError(f"{method} {path}: {answer.status} {answer.read()}")
+        return answer.read()
+
+
+def s3(method, path, query="", body=None):
+    """A signed request, through the slow link."""
+    now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+    headers = {"host": f"127.0.0.1:{LINK_PORT}", "x-amz-content-sha256": "UNSIGNED-PAYLOAD", "x-amz-date": now}
+    names, scope = ";".join(headers), f"{now[:8]}/us-east-1/s3/aws4_request"
+    lines = [method, path, query, *map(":".join, headers.items()), "", names, "UNSIGNED-PAYLOAD"]
+    text = "\n".join(["AWS4-HMAC-SHA256", now, scope, hashlib.sha256("\n".join(lines).encode()).hexdigest()])
+    signed = f"AWS4{SECRET}".encode()
+    for part in [*scope.split("/"), text]:
+        signed = hmac.digest(signed, part.encode(), "sha256")
+    headers["authorization"] = f"AWS4-HMAC-SHA256 Credential={KEY}/{scope}, SignedHeaders={names}, Signature={signed.hex()}"
+    return request(LINK_PORT, f"{path}?{query}".rstrip("?"), method, body, headers)
+
+
+def until(is_so, seconds=30):
+    """Whether it comes true in time."""
+    end = time.monotonic() + seconds
+    while time.monotonic() < end:
+        with contextlib.suppress(OSError):
+            if is_so():
+                return True
+        time.sleep(0.2)
+    return False
+
+
+def check(what, is_so, detail=""):
+    print(f"{time.monotonic() - BEGUN:4.0f} s {'ok' if is_so else 'FAILED'}: {what}", detail, file=sys.stderr)
+    if not is_so:
+        failures.append(what)
+
+
+def start(*command, env=None, **options):
+    processes.append(subprocess.Popen(list(map(str, command)), env={**ENV, **(env or {})}, text=True, **options))
+    return processes[-1]
+
+
+def stop(*some):
+    for process in some:
+        process.kill()
+        process.wait()
+
+
+def wait_until_ready(port, page):
+    if not until(lambda: request(port, page) is not None):
+        sys.exit(f"{page} at port {port} is not ready after 30 s")
+
+
+def minio():
+    keys = {"MINIO_ROOT_USER": KEY, "MINIO_ROOT_PASSWORD": SECRET, "MINIO_BROWSER": "off", "MINIO_UPDATE": "off"}
+    options = ["--quiet", f"--address=127.0.0.1:{MINIO_PORT}", f"--certs-dir={TEMP}/certs"]
+    process = start(MINIO, "server", *options, TEMP / "minio", env=keys, stdout=sys.stderr)
+    wait_until_ready(MINIO_PORT, "/minio/health/cluster")
+    return process
+
+
+def brokers(nodes, *options):
+    """Starts a group. `nodes` has four ports for each name of a directory."""
+    members = ",".join(f"{number}=127.0.0.1:{ports[1]}" for number, ports in enumerate(nodes.values(), 1))
+    group = [start(
+        RAFTMQ, "broker", f"--node-id={number}", f"--members={members}", f"--data-dir={TEMP / name}",
+        *(f"--{part}-listen=127.0.0.1:{port}" for part, port in zip(["client", "peer", "admin", "http"], ports)),
+        "--auto-create-topics", "--auto-create-groups", f"--segment-bytes={SEGMENT}", "--retention-interval-ms=1000", *options,
+    ) for number, (name, ports) in enumerate(nodes.items(), 1)]
+    for ports in nodes.values():
+        wait_until_ready(ports[3], "/readyz")
+    return group
+
+
+def attempt(*arguments, env=None):
+    """What a command prints, and its error if it fails."""
+    process = start(RAFTMQ, *arguments, "--output=json", env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+    printed, error = process.communicate(timeout=90)
+    return printed, f"exit code {process.returncode}: {error.strip()}" if process.returncode else ""
+
+
+def raftmq(*arguments):
+    printed, error = attempt(*arguments)
+    if error:
+        sys.exit(f"raftmq {' '.join(map(str, arguments))}: {error}")
+    return json.loads(printed.splitlines()[-1])
+
+
+def count(topic):
+    return sum(each["message_count"] for each in raftmq("topic", "describe", topic)["queues"])
+
+
+def fill(topic, size):
+    """Sends about this many bytes at 16 MiB/s, or as fast as the group takes them."""
+    while size > 0:
+        options = [f"--body-bytes={BODY}", "--rate=1024", "--concurrency=32", f"--seconds={max(size / BODY / 1024, 0.1)}"]
+        size -= BODY * raftmq("bench", "send", f"--topic={topic}", "--warmup-seconds=0", *options)["messages"]
+
+
+def steady(what, seconds=SECONDS):
+    sent = raftmq("bench", "send", "--topic=steady", f"--rate={RATE}", f"--seconds={seconds}")
+    check(f"sends succeed {what}", sent["messages"] and not sent["errors"], sent["errors_by_cause"] or "")
+    return f"sends {what}", f"{sent['messages_per_s']:,.0f}/s, p50 {sent['p50_us'] / 1000:.1f} ms, p99 {sent['p99_us'] / 1000:.1f} ms"
+
+
+def drain(topic, group, wanted, *options):
+    """Receives all messages, and returns the bytes of bodies a second."""
+    read = raftmq("bench", "receive", f"--topic={topic}", f"--group={group}", "--concurrency=8", "--seconds=60", *options)
+    detail = f"{read['messages']} of {wanted}, errors: {read['errors_by_cause']}"
+    check(f"the group {group} receives all of {topic}", read["messages"] == wanted, detail)
+    return read["mib_per_s"] * MIB
+
+
+def metric(name):
+    pages = "".join(request(ports[3], "/metrics").decode() for ports in NODES.values())
+    return sum(map(float, re.findall(rf"^{name}(?:{{.*}})? (\S+)$", pages, re.MULTILINE)))
+
+
+def local(files):
+    """Bytes of these files on the node that has most."""
+    while True:
+        with contextlib.suppress(FileNotFoundError):
+            return max(sum(file.stat().st_size for file in (TEMP / name).glob(files)) for name in NODES)
+
+
+def backups():
+    fill("saved", 12 * MIB)
+    load, before = POOL.submit(steady, "during a backup", 4), UP.bytes
+    time.sleep(1)
+    first = raftmq("backup", "create", BACKUPS)
+    whole, before = UP.bytes - before, UP.bytes
+    load.result()
+    check("a large file goes up in parts", re.search(rb"<ETag>[^<]*-\d", s3("GET", "/bucket", "list-type=2")))
+    second = raftmq("backup", "create", BACKUPS)
+    check("the second backup copies only what is new", UP.bytes - before < whole / 2, f"{UP.bytes - before} after {whole} bytes")
+    names = [backup["name"] for backup in raftmq("backup", "list", BACKUPS)]
+    check("list shows both backups", names == [first["name"], second["name"]])
+    for name in names:
+        check(f"{name} is intact", raftmq("backup", "verify", BACKUPS, f"--backup={name}")["backup"] == name)
+    raftmq("backup", "restore", BACKUPS, f"--data-dir={TEMP}/restored")
+    ports = [next(PORTS) for _ in range(4)]
+    group = brokers({"restored": ports})
+    list(POOL.map(lambda topic: drain(topic, "restored", count(topic), f"--endpoint=127.0.0.1:{ports[0]}"), ["saved", "steady"]))
+    stop(*group)
+    for verb in ["create", "list"]:
+        _, error = attempt("backup", verb, BACKUPS, env={"AWS_SECRET_ACCESS_KEY": "wrong"})
+        check(f"{verb} with a wrong key names the refusal", re.search("403 Forbidden|SignatureDoesNotMatch", error), error)
+
+
+def outage(server):
+    def troubles():
+        status = json.loads(attempt("cluster", "status")[0] or "[]")
+        return " ".join(node["trouble"] for group in status for node in group["members"])
+
+    stop(server)
+    load = POOL.submit(steady, "while the store is away", 4)
+    receive = ["message", "receive", "backlog", "--group=outage"]
+    _, error = attempt(*receive)
+    check("a receive of old messages fails, and names the store", f"old messages lie in {TIER}" in error, error)
+    check("cluster status names the store", until(lambda: TIER in troubles()), troubles())
+    load.result()
+    minio()
+    check("old messages come again when the store is back", until(lambda: not attempt(*receive)[1]))
+
+
+def run():
+    """Yields the rows of the table."""
+    server = minio()
+    s3("PUT", "/bucket")
+    s3("PUT", "/bucket/probe", body=bytes(24 * MIB))
+    begin = time.monotonic()
+    link = len(s3("GET", "/bucket/probe")) / (time.monotonic() - begin)
+    yield f"link of {LINK_BYTES_PER_S * 8 / 1e6:.0f} Mbit/s, round trip {2000 * LINK_DELAY_S:.0f} ms: a plain download", f"{link / MIB:.1f} MiB/s"
+    group = brokers(NODES)
+    backups()
+
+    fill("backlog", BACKLOG)
+    # Closes the last segment of the backlog.
+    fill("saved", SEGMENT)
+    wanted, old = count("backlog"), local("log/*.log") - SEGMENT
+    yield steady("without tiering")
+    # As fast as from the store, so that both reads take the same processor time.
+    raftmq("group", "create", "local", f"--receive-rate={LINK_BYTES_PER_S // BODY}")
+    read = POOL.submit(drain, "backlog", "local", wanted)
+    yield steady("without tiering, beside a backlog read at the speed of the link")
+    read.result()
+
+    before = local("log/*.log")
+    stop(*group)
+    group = brokers(NODES, f"--tier-to={TIER}", "--tier-after-ms=0")
+    written = "raftmq_tier_written_bytes_total"
+    if not until(lambda: metric(written)):
+        sys.exit(f"nothing goes to the store: {attempt('cluster', 'status')}")
+    begin, first = time.monotonic(), metric(written)
+    yield steady("beside uploads")
+    check("segments go to the store", until(lambda: metric(written) >= old, 90))
+    upload = (metric(written) - first) / (time.monotonic() - begin)
+    yield "upload, with reading each object back", f"{upload / MIB:.1f} MiB/s"
+    check("segments leave the disks", until(lambda: local("log/*.log") < 2 * SEGMENT))
+    yield "log on the disk of a node, before and after", f"{before / MIB:.0f} MiB, {local('log/*.log') / MIB:.0f} MiB"
+    # A snapshot writes the tables to the disk.
+    for ports in NODES.values():
+        raftmq("cluster", "snapshot", f"--admin=127.0.0.1:{ports[2]}")
+    messages = sum(map(count, ["saved", "steady", "backlog"]))
+    yield f"tables on the disk of a node, with {messages:,} messages", f"{local('state/*/*.sst') / messages:.0f} bytes a message"
+
+    raftmq("backup", "create", BACKUPS)
+    verified = raftmq("backup", "verify", BACKUPS, f"--tier-to={TIER}")
+    check("verify finds the old messages", verified.get("tiered_objects") and not verified["unchecked_objects"], verified)
+    _, error = attempt("backup", "verify", BACKUPS, f"--tier-to={TIER}-other")
+    check("verify misses them in another place", "are missing in" in error, error)
+    outage(server)
+
+    # Empties the caches, and ends the uploads.
+    stop(*group)
+    brokers(NODES, f"--tier-to={TIER}")
+    read = POOL.submit(drain, "backlog", "remote", wanted)
+    yield steady("beside a backlog read from the store")
+    speed, fetched = read.result(), metric("raftmq_tier_read_bytes_total")
+    check("the backlog came from the store", fetched >= wanted * BODY, f"{fetched / MIB:.0f} MiB fetched")
+    yield (
+        f"backlog of {wanted * BODY / MIB:.0f} MiB in messages of {BODY >> 10} KiB, read from the store",
+        f"{speed / MIB:.1f} MiB/s, {100 * speed / link:.0f} % of the link (wanted: 50 %)",
+    )
+
+
+if len(sys.argv) != 2:
+    sys.exit(__doc__)
+RAFTMQ, MINIO = Path(sys.argv[1]).resolve(), shutil.which(os.environ.get("MINIO", "minio"))
+if not MINIO:
+    sys.exit("MinIO is missing: install minio-server from conda-forge, and put it on the PATH or name it in MINIO")
+BEGUN, PORTS, UP, DOWN, POOL = time.monotonic(), free_ports(), Link(), Link(), ThreadPoolExecutor()
+MINIO_PORT, LINK_PORT = next(PORTS), next(PORTS)
+NODES = {f"node-{number}": [next(PORTS) for _ in range(4)] for number in [1, 2, 3]}
+TEMP = Path(tempfile.mkdtemp(prefix="raftmq-object-store-"))
+# Nothing else is passed on: settings of the user could lead to a real bucket.
+ENV = {
+    "PATH": os.environ["PATH"], "HOME": str(TEMP), "TMPDIR": str(TEMP), "RUST_LOG": os.environ.get("RUST_LOG", "error"),
+    "AWS_ENDPOINT": f"http://127.0.0.1:{LINK_PORT}", "AWS_ALLOW_HTTP": "true", "AWS_REGION": "us-east-1",
+    "AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET,
+    "RAFTMQ_ENDPOINT": ",".join(f"127.0.0.1:{ports[0]}" for ports in NODES.values()),
+    "RAFTMQ_ADMIN": ",".join(f"127.0.0.1:{ports[2]}" for ports in NODES.values()),
+}
+processes, failures, rows = [], [], []
+signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))
+signal.signal(signal.SIGALRM, lambda *_: sys.exit("not done after five minutes"))
+signal.alarm(300)
+try:
+    thread(proxy, socket.create_server(("127.0.0.1", LINK_PORT)))
+    for row in run():
+        rows.append(row)
+finally:
+    signal.alarm(0)
+    stop(*processes)
+    shutil.rmtree(TEMP)
+    print("| what | measured |\n|---|---|", *(f"| {what} | {figure} |" for what, figure in rows), sep="\n")
+if failures:
+    sys.exit("failed: " + "; ".join(failures))
