@@ -1,7 +1,7 @@
 //! The state machine, one replica at a time and without Raft: commands go in, replies come out.
 //!
 //! `model` compares it with a simple one, `agreement` replicas with each other, `released` this version with earlier
-//! ones; the rest protects one promise each.
+//! ones (`every_kind` helps to write their data); the rest protects one promise each.
 
 #![allow(clippy::unwrap_used, reason = "a test ends where it fails")]
 #![allow(missing_docs)]
@@ -10,6 +10,7 @@ mod agreement;
 mod compacted;
 mod dead_letters;
 mod definitions;
+mod every_kind;
 mod fifo;
 mod filters;
 mod lite;

@@ -11,7 +11,6 @@ use std::time::Duration;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
-use raftmq_broker::command;
 use raftmq_broker::command::FEATURE_LEVEL;
 use raftmq_broker::state::Applier;
 use raftmq_broker::state::SharedState;
@@ -25,6 +24,7 @@ use raftmq_raft_store::commit_log::inspect::inspect;
 use raftmq_raft_store::state::StateStore;
 
 use crate::agreement;
+use crate::every_kind::Writer;
 use crate::replica::Replica;
 use crate::replica::commands as simple;
 
@@ -106,8 +106,9 @@ async fn data_of_released_versions_gives_the_same_state() {
 #[ignore = "adds the data of this version: make released-data"]
 async fn keep_data_of_this_version() {
     let directory = tempfile::tempdir().unwrap();
-    let (group, _) = start(directory.path()).await;
+    let (group, state) = start(directory.path()).await;
     let node = group.handle();
+    let mut writer = Writer::new(group.handle());
     let mut runner = TestRunner::deterministic();
     let entries = prop::collection::vec(agreement::commands(), 1..8);
     for number in 0..300 {
@@ -115,13 +116,14 @@ async fn keep_data_of_this_version() {
             0 => vec![simple::topic("orders", 2), simple::group("billing", 2)],
             _ => entries.new_tree(&mut runner).unwrap().current(),
         };
-        let commands: Vec<_> = commands.iter().map(command::encode).collect();
-        let body = command::encode_entry(1_000_000 + number * 10, &commands);
-        node.propose(body).await.unwrap();
+        writer.write(&commands).await;
         if number == 200 {
             node.snapshot().await.unwrap();
         }
     }
+    writer.write_the_rest(&state).await;
+    let missing = &writer.missing;
+    assert!(missing.is_empty(), "add commands of the kinds {missing:?} to every_kind.rs");
     group.shutdown().await;
     std::fs::create_dir_all(folder()).unwrap();
     let archive = folder().join(concat!(env!("CARGO_PKG_VERSION"), ".tar.gz"));

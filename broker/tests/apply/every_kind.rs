@@ -1,0 +1,259 @@
+//! For the data of released versions: the commands that random ones leave out, or that seldom change anything by chance.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use raftmq_broker::command;
+use raftmq_broker::command::Carried;
+use raftmq_broker::command::Carry;
+use raftmq_broker::command::Command;
+use raftmq_broker::command::NewMessage;
+use raftmq_broker::command::Release;
+use raftmq_broker::state::CommandReply;
+use raftmq_broker::state::IndexEntry;
+use raftmq_broker::state::SharedState;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::v2::MessageType;
+use raftmq_proto::v2::TransactionResolution;
+use raftmq_raft_store::RaftHandle;
+
+use crate::replica::commands as simple;
+use crate::setup;
+
+/// Where an entry has the kind of its first command (docs/formats.md).
+const KIND_AT: usize = 16;
+/// After all entries.
+const LATER_MS: u64 = 9_000_000;
+
+fn entry(time_ms: u64, commands: &[Command]) -> Bytes {
+    command::encode_entry(time_ms, &Vec::from_iter(commands.iter().map(command::encode)))
+}
+
+/// The kinds that this version can read.
+fn known_kinds() -> BTreeSet<u8> {
+    let is_known = |kind: &u8| {
+        let mut body = entry(0, &[Command::DeleteUser(wire::DeleteUser::default())]).to_vec();
+        body[KIND_AT] = *kind;
+        let error = command::decode_entry(&Bytes::from(body)).err();
+        error.is_none_or(|error| !error.to_string().contains("is not known to"))
+    };
+    (0..=u8::MAX).filter(is_known).collect()
+}
+
+/// Writes the log of a node, and knows what it has not written yet.
+pub struct Writer {
+    node: RaftHandle,
+    time_ms: u64,
+    /// Kinds of commands.
+    pub missing: BTreeSet<u8>,
+}
+
+impl Writer {
+    pub fn new(node: RaftHandle) -> Self {
+        Self { node, time_ms: 1_000_000, missing: known_kinds() }
+    }
+
+    /// One entry, 10 ms after the one before.
+    pub async fn write(&mut self, commands: &[Command]) -> Vec<CommandReply> {
+        for alone in commands.chunks(1) {
+            self.missing.remove(&entry(0, alone)[KIND_AT]);
+        }
+        let reply = self.node.propose(entry(self.time_ms, commands)).await.unwrap();
+        self.time_ms += 10;
+        *reply.0.unwrap().downcast().unwrap()
+    }
+
+    /// An entry with one command, which must be carried out.
+    async fn one(&mut self, command: Command) -> CommandReply {
+        let commands = [command];
+        let reply = self.write(&commands).await.remove(0);
+        let is_idle = matches!(reply, CommandReply::Rejected(_) | CommandReply::Moved { count: 0 });
+        assert!(!is_idle, "{commands:?}: {reply:?}");
+        reply
+    }
+
+    /// Returns the id of the new topic or consumer group.
+    async fn create(&mut self, command: Command) -> u32 {
+        match self.one(command).await {
+            CommandReply::Topic(topic) => topic.id,
+            CommandReply::Group(group) => group.id,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Writes them, with topics and a consumer group of their own. `state` is that of the node.
+    pub async fn write_the_rest(&mut self, state: &SharedState) {
+        let group_id = self.create(simple::group("rest", 3)).await;
+        let topic_id = self.create(simple::topic("rest", 2)).await;
+        self.deliveries(group_id, topic_id).await;
+        self.queues(group_id, topic_id).await;
+        self.timers(topic_id).await;
+        self.compacted().await;
+        self.lite(group_id, state).await;
+        self.carry(state).await;
+        self.settings().await;
+    }
+
+    async fn deliveries(&mut self, group_id: u32, topic_id: u32) {
+        let messages = ["a", "b", "c", "d", "e"].map(simple::message).to_vec();
+        self.one(Command::Send(command::Send { topic_id, messages })).await;
+        let renew_client_id = "member".to_owned();
+        let checkout = simple::checkout(LATER_MS, vec![simple::fresh(0, 5, &[0, 1, 2, 3, 4])]);
+        let checkout = wire::Checkout { group_id, topic_id, renew_client_id, ..checkout };
+        let granted = setup::granted(self.one(Command::Checkout(checkout)).await);
+        let of = |at: usize| wire::Receipt { group_id, topic_id, ..simple::receipt(&granted[at]) };
+        let visible_at_ms = LATER_MS + 1;
+        let change = wire::ChangeInvisible { receipt: Some(of(1)), visible_at_ms, suspended: true };
+        let renew = wire::Renew { receipts: vec![of(2)], visible_at_ms, ..Default::default() };
+        let dead = |at: usize, exhausted: bool| {
+            Command::DeadLetter(wire::DeadLetter { receipt: Some(of(at)), exhausted })
+        };
+        // The first dead letter makes their topic.
+        let dead_letters = topic_id + 1;
+        let messages = vec![wire::Redriven { to_topic_id: topic_id, ..Default::default() }];
+        for command in [
+            Command::Ack(wire::Ack { receipt: Some(of(0)) }),
+            Command::ChangeInvisible(change),
+            Command::Renew(renew),
+            dead(3, false),
+            dead(4, true),
+            simple::release_client("member", LATER_MS),
+            Command::Redrive(wire::Redrive { topic_id: dead_letters, messages }),
+            simple::discard(dead_letters, &[1]),
+        ] {
+            self.one(command).await;
+        }
+    }
+
+    /// Filters, and all that can be done to queue 1.
+    async fn queues(&mut self, group_id: u32, topic_id: u32) {
+        let message = |id: &str| NewMessage { queue_id: 1, ..simple::message(id) };
+        let messages = ["f", "g", "h"].map(message).to_vec();
+        let filter = |tag: &str| wire::Subscription {
+            filter_type: wire::FilterType::Tag.into(),
+            expression: tag.to_owned(),
+        };
+        let subscribe = |tag: &str| {
+            let (subscription, from_first) = (Some(filter(tag)), true);
+            Command::Subscribe(wire::Subscribe { group_id, topic_id, subscription, from_first })
+        };
+        let subscription = Some(filter("gone"));
+        let at = |offset: u64| vec![wire::QueueOffset { queue_id: 1, offset }];
+        let queues = vec![wire::QueueId { topic_id, queue_id: 1 }];
+        let client_id = "member".to_owned();
+        let lock =
+            wire::LockQueues { group_id, client_id, queues: queues.clone(), duration_ms: 60_000 };
+        for command in [
+            Command::Send(command::Send { topic_id, messages }),
+            subscribe("kept"),
+            subscribe("gone"),
+            Command::Unsubscribe(wire::Unsubscribe { group_id, topic_id, subscription }),
+            Command::LockQueues(lock),
+            Command::CommitOffsets(wire::CommitOffsets { group_id, topic_id, queues: at(2) }),
+            Command::SetOffsets(wire::SetOffsets { group_id, topic_id, queues: at(1) }),
+        ] {
+            self.one(command).await;
+        }
+        let before_log_index = self.node.applied().position.unwrap().index;
+        let trim = wire::TrimQueues { before_log_index, held_since_ms: 0, queues };
+        self.one(Command::TrimQueues(trim)).await;
+    }
+
+    async fn timers(&mut self, topic_id: u32) {
+        let messages = [
+            ("recalled", Release::At(LATER_MS)),
+            ("waiting", Release::At(LATER_MS)),
+            ("due", Release::At(self.time_ms + 1)),
+            ("committed", Release::OnCommit(LATER_MS)),
+            ("rolled-back", Release::OnCommit(LATER_MS)),
+            ("undecided", Release::OnCommit(LATER_MS)),
+        ];
+        let messages = messages.map(|(id, release)| NewMessage { release, ..simple::message(id) });
+        let send = Command::Send(command::Send { topic_id, messages: messages.to_vec() });
+        let timer = setup::sent(self.one(send).await)[0].timer;
+        let end = |id: &str, resolution: TransactionResolution| {
+            Command::EndTransaction(wire::EndTransaction {
+                topic_id,
+                transaction_id: id.to_owned().into(),
+                resolution: resolution.into(),
+            })
+        };
+        for command in [
+            Command::Recall(wire::Recall { topic_id, timer }),
+            end("committed", TransactionResolution::Commit),
+            end("rolled-back", TransactionResolution::Rollback),
+            simple::fire(LATER_MS),
+        ] {
+            self.one(command).await;
+        }
+    }
+
+    /// One key is replaced, another one deleted.
+    async fn compacted(&mut self) {
+        let topic = wire::CreateTopic {
+            name: "compacted".to_owned(),
+            queue_count: 1,
+            message_types: vec![MessageType::Normal.into()],
+            compacted: true,
+            ..Default::default()
+        };
+        let topic_id = self.create(Command::CreateTopic(topic)).await;
+        let message = |id: &str| NewMessage {
+            message_group_hash: setup::message_group_of(id),
+            release: Release::Newest { key_hash: 7, deletes: id.ends_with('-') },
+            ..simple::message(id)
+        };
+        for ids in [["a1", "b1"], ["a2", "b-"]] {
+            let messages = ids.map(message).to_vec();
+            self.one(Command::Send(command::Send { topic_id, messages })).await;
+        }
+    }
+
+    /// One lite topic has a subscriber, the other one expires.
+    async fn lite(&mut self, group_id: u32, state: &SharedState) {
+        let topic_id = self.create(simple::lite_parent("lite", 3)).await;
+        let names = vec!["kept".to_owned(), "idle".to_owned()];
+        self.one(Command::CreateLiteTopics(wire::CreateLiteTopics { topic_id, names })).await;
+        let (client_id, added) = ("member".to_owned(), vec!["kept".to_owned()]);
+        let subscribe =
+            wire::SubscribeLite { group_id, topic_id, client_id, added, ..Default::default() };
+        self.one(Command::SubscribeLite(subscribe)).await;
+        self.time_ms += 1_000;
+        let lite = state.read().view(self.node.store()).lite_topics(topic_id);
+        let queue_ids = lite.iter().map(|it| it.queue_id).collect();
+        self.one(Command::ExpireLiteTopics(wire::ExpireLiteTopics { topic_id, queue_ids })).await;
+    }
+
+    /// Delayed messages, half messages and those of the compacted topic.
+    async fn carry(&mut self, state: &SharedState) {
+        let timers = state.read().view(self.node.store()).timers();
+        let carried = |(timer, _, entry): &(wire::Timer, wire::TimerRecord, IndexEntry)| Carried {
+            timer: *timer,
+            record: vec![b'c'; entry.length as usize].into(),
+            record_offset: 0,
+        };
+        self.one(Command::Carry(Carry { records: timers.iter().map(carried).collect() })).await;
+    }
+
+    async fn settings(&mut self) {
+        let topic = wire::UpdateTopic {
+            name: "rest".to_owned(),
+            send_rate_max: Some(100),
+            queue_count: Some(3),
+            retention_ms: Some(3_600_000),
+            ..Default::default()
+        };
+        let group = wire::UpdateGroup {
+            name: "rest".to_owned(),
+            receive_rate_max: Some(100),
+            max_attempts: Some(5),
+            backoff: Some(wire::Backoff { delays_ms: vec![10, 20], ..Default::default() }),
+            lite_subscriptions_max: Some(10),
+        };
+        for update in [Command::UpdateTopic(topic), Command::UpdateGroup(group)] {
+            self.one(Command::At(Box::new(update), wire::Times::default())).await;
+        }
+        let backup = wire::NoteBackup { broker_group_id: 7, begun_ms: self.time_ms };
+        self.one(Command::NoteBackup(backup)).await;
+    }
+}
