@@ -12,7 +12,7 @@
 # make bench-peers  sends to and reads from RaftMQ and Apache RocketMQ, side by side (downloads; 20 minutes)
 # make object-store  backups and tiered storage against MinIO, with figures; RAFTMQ=path/to/raftmq builds nothing
 # make k8s-test   install into a real Kubernetes, kill and roll it under load (needs root, K8S_LAB)
-# make upgrade    go back to the version in OLD=path/to/raftmq and up again, under load (needs Java and Maven)
+# make upgrade    go back to the version in OLD=path/to/raftmq and up again, under load (needs Java, Maven and Go)
 # make release    archives of this version in target/release-VERSION (docs/upgrades.md)
 
 SHELL := /bin/bash
@@ -176,9 +176,11 @@ sim-selftest: planted
 sim: build-sim
 	$(SIM) run --seeds $(SEEDS)
 
-# Node by node from this version to OLD and back, twice. While both work together, the group has the level of OLD.
+# Server by server from this version to OLD and back. Meanwhile the group has the feature level of OLD, or a lower one with
+# RAFTMQ_FEATURE_LEVEL=N; at the end it gets that of this version.
 upgrade: build
-	level=$$($(OLD) broker --print-config | sed -n 's/^feature_level = //p') && \
+	$(if $(OLD),,$(error name the program of the last release: OLD=path/to/raftmq))
+	set -o pipefail && level=$$($(abspath $(OLD)) broker --print-config | sed -n 's/^feature_level = //p') && \
 		RAFTMQ_OLD=$(abspath $(OLD)) RAFTMQ_FEATURE_LEVEL=$${level:-0} $(CHAOS)/upgrade drill upgrade --seed $(SEED)
 
 release: setup

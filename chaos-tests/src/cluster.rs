@@ -31,6 +31,9 @@ const REQUEST_LIMIT: Duration = Duration::from_secs(10);
 const STOP_LIMIT: Duration = Duration::from_secs(30);
 const PEEK_COUNT: u32 = 100;
 
+/// Servers inherit this variable, which keeps the group at a lower feature level.
+pub(crate) const PINNED_LEVEL: &str = "RAFTMQ_FEATURE_LEVEL";
+
 /// Ports of each server. Not the defaults: a program that listens on all addresses of the machine may have those.
 const CLIENT_PORT: u16 = 28_081;
 const PEER_PORT: u16 = 28_082;
@@ -81,6 +84,8 @@ struct Node {
     admin_port: u16,
     /// What it runs, if not [`paths::binary`].
     binary: Option<PathBuf>,
+    /// It starts without [`PINNED_LEVEL`].
+    is_unpinned: bool,
     process: Option<Process>,
 }
 
@@ -260,11 +265,7 @@ impl Cluster {
 
     /// SIGTERM to one broker, and waits for its end.
     pub async fn stop(&mut self, broker: usize) -> anyhow::Result<()> {
-        let mut process = self.brokers[broker].process.take().context("it is down already")?;
-        process.terminate()?;
-        let status = process.ended(STOP_LIMIT).await?;
-        must!(status.success(), "a stopped broker ended with {status}\n{}", process.log_tail());
-        Ok(())
+        self.brokers[broker].stop().await
     }
 
     /// Starts a broker that is down, with the data it had. Does not wait.
@@ -275,6 +276,37 @@ impl Cluster {
     /// Sets the program that a broker runs from its next start.
     pub fn set_binary(&mut self, broker: usize, binary: PathBuf) {
         self.brokers[broker].binary = Some(binary);
+    }
+
+    /// Restarts a name server with this program, and waits until it has a route again.
+    pub async fn replace_name_server(
+        &mut self,
+        number: usize,
+        binary: PathBuf,
+    ) -> anyhow::Result<()> {
+        let node = &mut self.name_servers[number];
+        node.stop().await?;
+        node.binary = Some(binary);
+        node.start()?;
+        let node = &self.name_servers[number];
+        until(&format!("{} to have a route", node.name), PATIENCE, async || {
+            ensure!(!node.routes().await?.is_empty(), "it has none");
+            Ok(())
+        })
+        .await
+    }
+
+    /// From its next start each broker has the feature level of its program, whatever `RAFTMQ_FEATURE_LEVEL` says.
+    pub fn unpin_level(&mut self) {
+        for node in &mut self.brokers {
+            node.is_unpinned = true;
+        }
+    }
+
+    /// The feature level that the group uses.
+    pub async fn feature_level(&self) -> anyhow::Result<u32> {
+        let request = wire::ClusterStatusRequest {};
+        Ok(self.admin().await?.cluster_status(request).await?.into_inner().feature_level)
     }
 
     /// Fails if a broker that should run has ended, for example by a panic.
@@ -547,6 +579,9 @@ impl Node {
         };
         let mut command = Command::new(binary);
         command.args(&self.args).envs(self.place.environment.iter().cloned());
+        if self.is_unpinned {
+            command.env_remove(PINNED_LEVEL);
+        }
         if std::env::var_os("RUST_LOG").is_none() {
             command.env("RUST_LOG", "info,raftmq_broker=debug");
         }
@@ -555,6 +590,14 @@ impl Node {
             front.moved_in(process.pid());
         }
         self.process = Some(process);
+        Ok(())
+    }
+
+    async fn stop(&mut self) -> anyhow::Result<()> {
+        let mut process = self.process.take().context("it is down already")?;
+        process.terminate()?;
+        let status = process.ended(STOP_LIMIT).await?;
+        must!(status.success(), "a stopped server ended with {status}\n{}", process.log_tail());
         Ok(())
     }
 
@@ -602,6 +645,7 @@ fn name_server(directory: &Path, name: &str, place: ServerSite) -> anyhow::Resul
         peer_port: 0,
         admin_port: client_port,
         binary: None,
+        is_unpinned: false,
         process: None,
     })
 }
@@ -644,6 +688,7 @@ fn broker(
         peer_port: *peer_port,
         admin_port,
         binary: None,
+        is_unpinned: false,
         process: None,
     })
 }

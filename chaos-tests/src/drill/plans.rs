@@ -40,15 +40,29 @@ const NOTHING: Drill = Drill {
 /// `make upgrade`. In no suite, since it needs the path of an earlier version.
 const UPGRADE: Drill = Drill {
     name: "upgrade",
-    about: "Each broker goes back to the version in RAFTMQ_OLD, and then up to this one, under official \
-            clients of both protocols: no send fails.",
-    needs: &[Need::Client(Client::Java), Need::Client(Client::ClassicJava), Need::Older],
+    about: "Each server goes back to the version in RAFTMQ_OLD and up to this one, then the feature level \
+            rises, under official clients of both protocols: no send fails.",
+    needs: &[
+        Need::Client(Client::Java),
+        Need::Client(Client::ClassicJava),
+        Need::Client(Client::ClassicGo),
+        Need::Older,
+    ],
     workloads: || {
-        let official = |client| Official { rate_per_s: 30, ..Official::new(client) };
-        let classic = official(Client::ClassicJava);
-        vec![Box::new(Fifo::default()), Box::new(official(Client::Java)), Box::new(classic)]
+        let official = |client| Official { rate_per_s: 20, ..Official::new(client) };
+        vec![
+            Box::new(Fifo::default()),
+            Box::new(official(Client::Java)),
+            Box::new(official(Client::ClassicJava)),
+            Box::new(official(Client::ClassicGo)),
+        ]
     },
-    plan: |_| [step(Fault::Downgrade, 5.0, 5.0), step(Fault::RollingRestart, 5.0, 5.0)].repeat(2),
+    plan: |_| {
+        let faults = [Fault::Downgrade, Fault::Upgrade, Fault::RaiseLevel];
+        faults.map(|fault| step(fault, 3.0, 5.0)).into()
+    },
+    // Message groups are judged while nothing is broken.
+    load_after: Duration::from_secs(10),
     requires: &[Checker::FifoOrder],
     expect: unnoticed,
     ..NOTHING

@@ -20,6 +20,7 @@ mod poison;
 mod process;
 mod snapshot;
 mod starve;
+mod upgrade;
 mod votes;
 
 use std::time::Duration;
@@ -52,8 +53,12 @@ pub enum Fault {
     /// The same, and each is away until routes are without it, as when a machine restarts. The next one goes
     /// when clients have had time to connect again.
     SlowRollingRestart,
-    /// The same with an earlier version, which they run until the next rolling restart.
+    /// Each broker, then each name server, is restarted with the program of an earlier version.
     Downgrade,
+    /// The same with the program of this version.
+    Upgrade,
+    /// Each broker is restarted without `RAFTMQ_FEATURE_LEVEL`: the group must reach the level of this version.
+    RaiseLevel,
     /// A random broker is killed every half second to three seconds and started again at once.
     RestartStorm,
     /// A follower is away until the others' log does not reach back to what it has; then it must lead.
@@ -107,7 +112,8 @@ impl Fault {
             Self::Kill(target) => return format!("kill-{}", target.name()),
             Self::Pause(target) => return format!("pause-{}", target.name()),
             Self::PowerCut(target) => return format!("power-cut-{}", target.name()),
-            Self::RollingRestart | Self::SlowRollingRestart | Self::Downgrade => "rolling-restart",
+            Self::RollingRestart | Self::SlowRollingRestart => "rolling-restart",
+            Self::Downgrade | Self::Upgrade | Self::RaiseLevel => "rolling-restart",
             Self::RestartStorm => "restart-storm",
             Self::Lag => "lag",
             Self::KillNameServers => "kill-name-servers",
@@ -140,7 +146,9 @@ impl Fault {
             Self::Pause(target) => process::pause(field, target, hold).await,
             Self::RollingRestart => process::rolling_restart(field, Duration::ZERO, hold).await,
             Self::SlowRollingRestart => process::rolling_restart(field, process::AWAY, hold).await,
-            Self::Downgrade => process::downgrade(field, hold).await,
+            Self::Downgrade => upgrade::down(field, hold).await,
+            Self::Upgrade => upgrade::up(field, hold).await,
+            Self::RaiseLevel => upgrade::raise_level(field, hold).await,
             Self::RestartStorm => process::restart_storm(field).await,
             Self::Lag => process::lag(field, hold).await,
             Self::KillNameServers => name_server::kill(field, hold).await,

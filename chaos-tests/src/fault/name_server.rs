@@ -11,7 +11,7 @@ use crate::until;
 /// For the new leader's heartbeats to arrive at a server that wakes up: they come every 2 s.
 const AGREE_LIMIT: Duration = Duration::from_secs(10);
 
-fn names(field: &Field) -> Vec<String> {
+pub(super) fn names(field: &Field) -> Vec<String> {
     (1..=field.cluster.name_server_count()).map(|number| format!("namesrv-{number}")).collect()
 }
 

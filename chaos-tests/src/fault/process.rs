@@ -1,6 +1,5 @@
 //! Faults of processes: killed, paused, restarted.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -8,7 +7,6 @@ use rand::Rng;
 use rand::seq::SliceRandom;
 
 use super::{Effect, Field};
-use crate::paths;
 use crate::process::is_stopped;
 
 /// How long a machine is away that restarts: until routes are without its broker.
@@ -105,19 +103,6 @@ pub(super) async fn rolling_restart(
     away: Duration,
     hold: Duration,
 ) -> anyhow::Result<Effect> {
-    restart_with(field, paths::binary()?, away, hold).await
-}
-
-pub(super) async fn downgrade(field: &mut Field, hold: Duration) -> anyhow::Result<Effect> {
-    restart_with(field, &paths::older_binary()?, Duration::ZERO, hold).await
-}
-
-async fn restart_with(
-    field: &mut Field,
-    binary: &Path,
-    away: Duration,
-    hold: Duration,
-) -> anyhow::Result<Effect> {
     let all = field.cluster.size();
     field.begins(0..all);
     let mut restarted = 0;
@@ -127,7 +112,6 @@ async fn restart_with(
             tokio::time::sleep(away).await;
         }
         let before = field.cluster.pid(broker).context("it is down")?;
-        field.cluster.set_binary(broker, binary.to_owned());
         field.cluster.stop(broker).await?;
         tokio::time::sleep(away).await;
         field.cluster.restart(broker)?;

@@ -1,0 +1,89 @@
+//! From one version to another, as docs/upgrades.md tells operators to do it.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use serde_json::json;
+
+use super::{Effect, Field, name_server};
+use crate::cluster::PINNED_LEVEL;
+use crate::{paths, until};
+
+/// Before the next broker stops: clients need the one that has just come back. Operators wait for 35 s.
+const BROKER_PAUSE: Duration = Duration::from_secs(10);
+/// The same for name servers, which clients ask seldom.
+const NAME_SERVER_PAUSE: Duration = Duration::from_secs(3);
+/// For the leader to put the level of the last broker on record.
+const RISE_LIMIT: Duration = Duration::from_secs(30);
+
+pub(super) async fn down(field: &mut Field, hold: Duration) -> anyhow::Result<Effect> {
+    let older = paths::older_binary()?.canonicalize()?;
+    ensure!(older != paths::binary()?.canonicalize()?, "RAFTMQ_OLD is the program of this version");
+    change_to(field, &older, hold).await
+}
+
+pub(super) async fn up(field: &mut Field, hold: Duration) -> anyhow::Result<Effect> {
+    change_to(field, &paths::binary()?.canonicalize()?, hold).await
+}
+
+/// `binary` is a path as the kernel tells it: absolute, and without links.
+async fn change_to(field: &mut Field, binary: &Path, hold: Duration) -> anyhow::Result<Effect> {
+    let servers = [field.cluster.names(), name_server::names(field)].concat();
+    let all = servers.len();
+    field.begins_at(servers, json!({}));
+    for broker in 0..field.cluster.size() {
+        field.cluster.set_binary(broker, binary.to_owned());
+    }
+    restart_brokers(field).await?;
+    for number in 0..field.cluster.name_server_count() {
+        tokio::time::sleep(NAME_SERVER_PAUSE).await;
+        field.cluster.replace_name_server(number, binary.to_owned()).await?;
+    }
+    tokio::time::sleep(hold).await;
+    let runs_it =
+        |pid: &u32| std::fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|exe| exe == binary);
+    let changed = field.cluster.pids().into_iter().filter(runs_it).count();
+    let evidence =
+        format!("{changed} of {all} servers run {}, as the kernel says", binary.display());
+    Ok(Effect { is_seen: changed == all, evidence })
+}
+
+pub(super) async fn raise_level(field: &mut Field, hold: Duration) -> anyhow::Result<Effect> {
+    let (before, goal) = (field.cluster.feature_level().await?, own_level()?);
+    field.begins(0..field.cluster.size());
+    field.cluster.unpin_level();
+    restart_brokers(field).await?;
+    until(&format!("feature level {goal}"), RISE_LIMIT, async || {
+        let level = field.cluster.feature_level().await?;
+        ensure!(level == goal, "the group has {level}");
+        Ok(())
+    })
+    .await?;
+    tokio::time::sleep(hold).await;
+    let pinned = std::env::var(PINNED_LEVEL).ok().and_then(|level| level.parse::<u32>().ok());
+    let evidence = format!("the group had feature level {before}, and has {goal}");
+    Ok(Effect { is_seen: before == pinned.unwrap_or(goal), evidence })
+}
+
+async fn restart_brokers(field: &mut Field) -> anyhow::Result<()> {
+    for broker in 0..field.cluster.size() {
+        if broker > 0 {
+            tokio::time::sleep(BROKER_PAUSE).await;
+        }
+        field.cluster.stop(broker).await?;
+        field.cluster.restart(broker)?;
+        field.cluster.caught_up(broker).await?;
+    }
+    Ok(())
+}
+
+/// The feature level of this version.
+fn own_level() -> anyhow::Result<u32> {
+    let mut command = Command::new(paths::binary()?);
+    let printed = command.args(["broker", "--print-config"]).env_remove(PINNED_LEVEL).output()?;
+    let config = String::from_utf8(printed.stdout)?;
+    let level = config.lines().find_map(|line| line.strip_prefix("feature_level = "));
+    Ok(level.context("--print-config shows no feature_level")?.parse()?)
+}
