@@ -158,6 +158,7 @@ def brokers(nodes, *options):
         RAFTMQ, "broker", f"--node-id={number}", f"--members={members}", f"--data-dir={TEMP / name}",
         *(f"--{part}-listen=127.0.0.1:{port}" for part, port in zip(["client", "peer", "admin", "http"], ports)),
         "--auto-create-topics", "--auto-create-groups", f"--segment-bytes={SEGMENT}", "--retention-interval-ms=1000", *options,
+        stderr=BROKER_ERRORS,
     ) for number, (name, ports) in enumerate(nodes.items(), 1)]
     for ports in nodes.values():
         wait_until_ready(ports[3], "/readyz")
@@ -333,6 +334,8 @@ ENV = {
     "RAFTMQ_ENDPOINT": ",".join(f"127.0.0.1:{ports[0]}" for ports in NODES.values()),
     "RAFTMQ_ADMIN": ",".join(f"127.0.0.1:{ports[2]}" for ports in NODES.values()),
 }
+# Brokers write their audit log at every log level.
+BROKER_ERRORS = subprocess.Popen(["grep", "--line-buffered", "-v", " audit: "], stdin=subprocess.PIPE, stdout=sys.stderr).stdin
 processes, failures, rows = [], [], []
 signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))
 signal.signal(signal.SIGALRM, lambda *_: sys.exit("not done after five minutes"))

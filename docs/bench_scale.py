@@ -31,6 +31,10 @@ ROWS = [
 ]
 
 
+# Brokers write their audit log at every log level.
+BROKER_ERRORS = subprocess.Popen(["grep", "--line-buffered", "-v", " audit: "], stdin=subprocess.PIPE, stdout=sys.stderr).stdin
+
+
 def start(directory, port, node, count, options):
     """The process of a node that knows the first `count` nodes of its group."""
     def address(node, part):
@@ -42,7 +46,7 @@ def start(directory, port, node, count, options):
         f"--client-listen={address(node, 0)}", f"--peer-listen={address(node, 1)}",
         f"--admin-listen={address(node, 2)}", f"--http-listen={address(node, 3)}",
         "--auto-create-topics", "--auto-create-groups", *options,
-    ], env={"RUST_LOG": "error", **os.environ})
+    ], env={"RUST_LOG": "error", **os.environ}, stderr=BROKER_ERRORS)
 
 
 @contextlib.contextmanager
