@@ -23,14 +23,11 @@ struct Entries {
     /// Oldest first.
     order: VecDeque<u64>,
     bytes: usize,
-    /// Whether one was added or read since [`RecentEntries::free_if_unused`].
-    is_used: bool,
 }
 
 impl RecentEntries {
     pub(crate) fn add(&self, index: u64, body: Bytes) {
         let mut entries = self.0.lock();
-        entries.is_used = true;
         entries.bytes += ENTRY_BYTES + body.len();
         if let Some(known) = entries.bodies.insert(index, body) {
             entries.bytes -= ENTRY_BYTES + known.len();
@@ -48,39 +45,13 @@ impl RecentEntries {
     }
 
     pub(crate) fn get(&self, index: u64) -> Option<Bytes> {
-        let mut entries = self.0.lock();
-        let body = entries.bodies.get(&index).cloned();
-        entries.is_used |= body.is_some();
-        body
-    }
-
-    /// Forgets all entries if none was added or read since the last call.
-    pub(crate) fn free_if_unused(&self) {
-        let mut entries = self.0.lock();
-        if !std::mem::take(&mut entries.is_used) {
-            let unused = std::mem::take(&mut *entries);
-            drop(entries);
-            drop(unused);
-        }
+        self.0.lock().bodies.get(&index).cloned()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn entries_that_nobody_reads_are_freed() {
-        let recent = RecentEntries::default();
-        recent.add(1, "body".into());
-        for _ in 0..2 {
-            recent.free_if_unused();
-            assert!(recent.get(1).is_some());
-        }
-        recent.free_if_unused();
-        recent.free_if_unused();
-        assert_eq!((recent.get(1), recent.bytes()), (None, 0));
-    }
 
     #[test]
     fn recent_entries_are_kept_up_to_a_limit_in_bytes() {

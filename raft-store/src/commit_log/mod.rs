@@ -433,11 +433,6 @@ impl CommitLog {
         self.shared.view.read().tail_bytes
     }
 
-    /// Frees the memory of the entries before `index`. They are read from their files from now on.
-    pub(crate) fn free_before(&self, index: u64) {
-        self.shared.view.write().trim_tail(index, self.shared.written_next.load(Ordering::Acquire));
-    }
-
     /// Waits until the entry at `index` is on this node's disk, as `done` of its append tells.
     pub async fn wait_flushed(&self, index: u64) {
         if *self.flushed_next.borrow() <= index {
@@ -513,7 +508,7 @@ impl CommitLog {
                 }
                 view.push(*position, frame.clone());
             }
-            view.trim_tail(0, self.shared.written_next.load(Ordering::Acquire));
+            view.trim_tail(self.shared.written_next.load(Ordering::Acquire));
         }
         self.waits.lock().since.push_back(Instant::now());
         let waits = self.waits.clone();

@@ -13,7 +13,7 @@ use super::LogPosition;
 use super::meta::Meta;
 use super::segment::Segment;
 
-/// Recent frames kept in memory for replication and fresh reads.
+/// Recent frames kept in memory for replication and fresh reads. An idle node keeps them, too.
 const TAIL_BYTES_MAX: usize = 8 << 20;
 
 /// The log as readers see it.
@@ -56,14 +56,16 @@ impl View {
         self.last = Some(position);
     }
 
-    /// Forgets the frames before `keep_from` and the oldest ones beyond the limit, never one that is not in a file yet.
-    pub(super) fn trim_tail(&mut self, keep_from: u64, written_next: u64) {
-        while let Some(TailFrame { position, bytes }) = self.tail.front()
-            && (self.tail_bytes > TAIL_BYTES_MAX || position.index < keep_from)
-            && position.index < written_next
-        {
-            self.tail_bytes -= bytes.len();
-            self.tail.pop_front();
+    /// Forgets the oldest frames beyond the limit, never one that is not in a file yet.
+    pub(super) fn trim_tail(&mut self, written_next: u64) {
+        while self.tail_bytes > TAIL_BYTES_MAX {
+            match self.tail.front() {
+                Some(frame) if frame.position.index < written_next => {
+                    self.tail_bytes -= frame.bytes.len();
+                    self.tail.pop_front();
+                }
+                _ => return,
+            }
         }
     }
 

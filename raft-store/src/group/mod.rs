@@ -461,7 +461,6 @@ impl RaftGroup {
         runtime.spawn(watchdog::watch_disk(member.clone()));
         runtime.spawn(spare::watch(member.clone()));
         runtime.spawn(install::tidy(member.clone()));
-        runtime.spawn(read::free_unused(member.clone()));
         runtime.spawn(lost_tables::replace_damaged(member.clone(), damage));
         Ok(Self { member, leadership, threads, _lock: lock })
     }

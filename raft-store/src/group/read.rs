@@ -2,13 +2,11 @@
 //!
 //! Not here: files and checksums (`commit_log`), what a record is.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 
-use super::Member;
 use super::RaftHandle;
 use crate::commit_log::ReadError;
 use crate::commit_log::format::FRAME_HEADER_BYTES;
@@ -18,8 +16,6 @@ use crate::state::StateStore;
 const REPAIR_WAIT: Duration = Duration::from_secs(5);
 /// Threads that may wait for the disk at once. The runtime needs its others for different work.
 const READS_MAX: usize = 64;
-/// Entries stay in memory for one to two times this long after they were applied, or last read.
-const UNUSED_AFTER: Duration = Duration::from_secs(5);
 
 static READS: Semaphore = Semaphore::const_new(READS_MAX);
 
@@ -135,16 +131,6 @@ impl RaftHandle {
         let newest = self.member.log.read_newest(index);
         let body = newest.map(|frame| frame.slice(FRAME_HEADER_BYTES..));
         body.or_else(|| self.member.shared.recent.get(index))
-    }
-}
-
-/// Frees the entries in memory that are no longer new, and those that were read if nobody reads them any more.
-pub(super) async fn free_unused(member: Arc<Member>) {
-    loop {
-        let applied = member.shared.applied().index();
-        tokio::time::sleep(UNUSED_AFTER).await;
-        member.log.free_before(applied);
-        member.shared.recent.free_if_unused();
     }
 }
 
