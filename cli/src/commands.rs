@@ -73,6 +73,9 @@ impl ReadArgs {
     }
 }
 
+/// The client port of `raftmq dev`.
+const DEFAULT_ENDPOINT: &str = "127.0.0.1:8081";
+
 /// Where client calls begin.
 #[derive(Args, Clone, Debug)]
 pub struct EndpointArgs {
@@ -81,7 +84,7 @@ pub struct EndpointArgs {
         long,
         env = "RAFTMQ_ENDPOINT",
         value_name = "HOST:PORT,…",
-        default_value = "127.0.0.1:8081",
+        default_value = DEFAULT_ENDPOINT,
         global = true,
         help_heading = COMMON
     )]

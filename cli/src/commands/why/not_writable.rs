@@ -12,10 +12,8 @@ use raftmq_proto::v2::Code;
 use raftmq_proto::v2::MessageType;
 
 use super::Cause;
+use crate::commands::DEFAULT_ENDPOINT;
 use crate::commands::cluster;
-
-/// The default of `--endpoint`. Nobody need answer there.
-const DEFAULT_ENDPOINT: &str = "127.0.0.1:8081";
 
 /// A topic, looked at twice.
 #[derive(Debug)]
@@ -159,7 +157,7 @@ fn find(figures: &Figures, rate: f64) -> (String, String) {
     )
 }
 
-/// The endpoints that were given, if none of them answers.
+/// The endpoints that were given, if none of them answers. The default endpoint does not have to answer.
 fn unanswered(figures: &Figures) -> Option<String> {
     let mut routes = figures.routes.iter();
     let any_answers = routes.any(|(_, it)| matches!(it, Ok(()) | Err(CallError::Refused { .. })));
