@@ -6,17 +6,10 @@ use crate::history::{Action, Event, Kind};
 
 const MS_NS: u64 = 1_000_000;
 
-/// What was decided about them.
-pub(super) struct Later<'a>(&'a View<'a>);
-
-impl<'a> Later<'a> {
-    pub(super) fn of(view: &'a View<'a>) -> Self {
-        Self(view)
-    }
-
+impl View<'_> {
     /// Whether an acknowledged message must be there by the line `end`.
     pub(super) fn is_owed(&self, send: &Send<'_>, end: &Event) -> bool {
-        let message = &self.0.messages[&(send.topic, send.value)];
+        let message = &self.messages[&(send.topic, send.value)];
         let committed = |decision: &Operation<'_>| {
             let commits = matches!(decision.action(), Action::EndTransaction { commit: true, .. });
             commits && decision.outcome() == Outcome::Ok
@@ -69,8 +62,8 @@ mod tests {
         history.sent_half("open").sent_half("done").ended("done", true);
         history.at(100).mark("drained");
         let view = View::new(&history.events);
-        let (later, end) = (Later::of(&view), history.events.last().unwrap());
-        let owed = view.sends.iter().filter(|send| later.is_owed(send, end));
+        let end = history.events.last().unwrap();
+        let owed = view.sends.iter().filter(|send| view.is_owed(send, end));
         assert_eq!(owed.map(|send| send.value).collect::<Vec<_>>(), ["due", "done"]);
     }
 }

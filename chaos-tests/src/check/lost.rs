@@ -13,7 +13,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use super::chain::{Chain, Key};
 use super::judge::{Judge, ms};
-use super::later::Later;
 use super::operation::Outcome;
 use super::view::{Places, Send, View, dead_letters_of};
 use super::{Checker, Expectations, Finding};
@@ -32,8 +31,7 @@ pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
         judge.unknown("there is no complete final reading: no mark `drained` and after it `end`");
         return judge.finish(looked_at);
     };
-    let later = Later::of(view);
-    acknowledged.retain(|send| later.is_owed(send, drained));
+    acknowledged.retain(|send| view.is_owed(send, drained));
     let storage = Storage::at_the_end(view, expect, drained.index);
     for node in storage.replicas.iter().filter(|node| !storage.held.contains_key(**node)) {
         judge.unknown(format!("the final reading has nothing of {node}"));

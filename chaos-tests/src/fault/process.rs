@@ -105,11 +105,24 @@ pub(super) async fn rolling_restart(
 ) -> anyhow::Result<Effect> {
     let all = field.cluster.size();
     field.begins(0..all);
+    // gRPC connects again after pauses that grow up to the time that a broker was away. Operators wait for 35 s.
+    let restarted = restart_brokers(field, away, away).await?;
+    tokio::time::sleep(hold).await;
+    let evidence = format!("{restarted} of {all} brokers have new processes");
+    Ok(Effect { is_seen: restarted == all, evidence })
+}
+
+/// Restarts each broker in turn: it is down for `away`, and the next one stops `pause` after it has caught up. Returns how
+/// many have new processes.
+pub(super) async fn restart_brokers(
+    field: &mut Field,
+    away: Duration,
+    pause: Duration,
+) -> anyhow::Result<usize> {
     let mut restarted = 0;
-    for broker in 0..all {
+    for broker in 0..field.cluster.size() {
         if broker > 0 {
-            // gRPC connects again after pauses that grow up to the time that a broker was away. Operators wait for 35 s.
-            tokio::time::sleep(away).await;
+            tokio::time::sleep(pause).await;
         }
         let before = field.cluster.pid(broker).context("it is down")?;
         field.cluster.stop(broker).await?;
@@ -118,9 +131,7 @@ pub(super) async fn rolling_restart(
         field.cluster.caught_up(broker).await?;
         restarted += usize::from(field.cluster.pid(broker) != Some(before));
     }
-    tokio::time::sleep(hold).await;
-    let evidence = format!("{restarted} of {all} brokers have new processes");
-    Ok(Effect { is_seen: restarted == all, evidence })
+    Ok(restarted)
 }
 
 pub(super) async fn restart_storm(field: &mut Field) -> anyhow::Result<Effect> {

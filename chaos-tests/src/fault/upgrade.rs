@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use serde_json::json;
 
+use super::process::restart_brokers;
 use super::{Effect, Field, name_server};
 use crate::cluster::PINNED_LEVEL;
 use crate::{paths, until};
@@ -36,7 +37,7 @@ async fn change_to(field: &mut Field, binary: &Path, hold: Duration) -> anyhow::
     for broker in 0..field.cluster.size() {
         field.cluster.set_binary(broker, binary.to_owned());
     }
-    restart_brokers(field).await?;
+    restart_brokers(field, Duration::ZERO, BROKER_PAUSE).await?;
     for number in 0..field.cluster.name_server_count() {
         tokio::time::sleep(NAME_SERVER_PAUSE).await;
         field.cluster.replace_name_server(number, binary.to_owned()).await?;
@@ -54,7 +55,7 @@ pub(super) async fn raise_level(field: &mut Field, hold: Duration) -> anyhow::Re
     let (before, goal) = (field.cluster.feature_level().await?, own_level()?);
     field.begins(0..field.cluster.size());
     field.cluster.unpin_level();
-    restart_brokers(field).await?;
+    restart_brokers(field, Duration::ZERO, BROKER_PAUSE).await?;
     until(&format!("feature level {goal}"), RISE_LIMIT, async || {
         let level = field.cluster.feature_level().await?;
         ensure!(level == goal, "the group has {level}");
@@ -65,18 +66,6 @@ pub(super) async fn raise_level(field: &mut Field, hold: Duration) -> anyhow::Re
     let pinned = std::env::var(PINNED_LEVEL).ok().and_then(|level| level.parse::<u32>().ok());
     let evidence = format!("the group had feature level {before}, and has {goal}");
     Ok(Effect { is_seen: before == pinned.unwrap_or(goal), evidence })
-}
-
-async fn restart_brokers(field: &mut Field) -> anyhow::Result<()> {
-    for broker in 0..field.cluster.size() {
-        if broker > 0 {
-            tokio::time::sleep(BROKER_PAUSE).await;
-        }
-        field.cluster.stop(broker).await?;
-        field.cluster.restart(broker)?;
-        field.cluster.caught_up(broker).await?;
-    }
-    Ok(())
 }
 
 /// The feature level of this version.
