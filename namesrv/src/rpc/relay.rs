@@ -123,8 +123,10 @@ impl Relay {
     {
         let address = request.extensions().get::<Caller>().map(|caller| caller.address.ip());
         let Some(_place) = self.places.take(address) else {
-            let text = "too many relayed calls are under way";
-            return Err((Code::TooManyRequests, text.to_owned()));
+            let text = format!(
+                "too many relayed calls: the limit is {CALLS_MAX}, and less for one address"
+            );
+            return Err((Code::TooManyRequests, text));
         };
         request.set_timeout(CALL_LIMIT);
         ask_in_turn(brokers, request, call, Some(status)).await
@@ -149,8 +151,10 @@ impl Relay {
     {
         let connection = request.extensions().get::<Caller>().map(|caller| caller.address);
         let Some(place) = self.streams.take(connection.map(|it| it.ip())) else {
-            let text = "too many relayed receives, pulls and sessions are under way";
-            return Err((Code::TooManyRequests, text.to_owned()));
+            let text = format!(
+                "too many relayed receives, pulls and sessions: the limit is {STREAMS_MAX}, and less for one address"
+            );
+            return Err((Code::TooManyRequests, text));
         };
         let answer = ask_in_turn(brokers, request, call, None).await?;
         let parts = answer.map(move |part| {
