@@ -334,7 +334,7 @@ impl VerifiedView {
             (0, _) => String::new(),
             (count, 0) => format!("\nAll {count} objects with its old messages are there."),
             (_, count) => format!(
-                "\nIts old messages lie in {count} objects of tiered storage, which were not checked: add --tier-to PLACE."
+                "\nIts old messages are stored in {count} objects of tiered storage, which were not checked: add --tier-to PLACE."
             ),
         };
         let RestoredView { backup, last_index, .. } = &self.restored;
