@@ -297,7 +297,7 @@ def run():
     messages = sum(map(count, ["saved", "steady", "backlog"]))
     yield f"tables on the disk of a node, with {messages:,} messages", f"{local('state/*/*.sst') / messages:.0f} bytes a message"
 
-    raftmq("backup", "create", BACKUPS)
+    raftmq("backup", "create", BACKUPS, "--skip-tiered")
     verified = raftmq("backup", "verify", BACKUPS, f"--tier-to={TIER}")
     check("verify finds the old messages", verified.get("tiered_objects") and not verified["unchecked_objects"], verified)
     _, error = attempt("backup", "verify", BACKUPS, f"--tier-to={TIER}-other")

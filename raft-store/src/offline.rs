@@ -17,6 +17,7 @@ use crate::commit_log::FlushMode;
 use crate::commit_log::LogConfig;
 use crate::commit_log::LogPosition;
 use crate::commit_log::format::FrameKind;
+use crate::commit_log::format::encode_frame;
 use crate::commit_log::inspect;
 use crate::commit_log::inspect::Damage;
 use crate::commit_log::inspect::Inspected;
@@ -206,6 +207,18 @@ impl Restoration {
         self.unless_full(self.log.append(frames, |_| ())).await
     }
 
+    /// Adds an entry that the old group did not have, with the commands in `body`. The new group applies it before its own.
+    ///
+    /// # Errors
+    /// The log is empty, or cannot be written.
+    pub async fn add_commands(&self, body: &[u8]) -> io::Result<()> {
+        self.unless_full(self.log.flush()).await?;
+        let last = self.log.last().ok_or_else(|| io::Error::other("the log is empty"))?;
+        let position = LogPosition { term: last.term, index: last.index + 1 };
+        let frame = encode_frame(position.term, position.index, FrameKind::Normal, body);
+        self.add_entries(vec![(position, frame)]).await
+    }
+
     /// What `change` returns, or an error when the disk is full: the log would wait for room, as that of a server does.
     async fn unless_full(&self, change: impl Future<Output = io::Result<()>>) -> io::Result<()> {
         let until_full = async {
@@ -243,7 +256,7 @@ impl Restoration {
         }
     }
 
-    /// The parts of the log that lie in the object store, as the snapshot has them. Call [`Self::check`] first.
+    /// The parts of the log that lie in the object store, as the snapshot has them.
     ///
     /// # Errors
     /// The snapshot cannot be read.
@@ -274,7 +287,6 @@ impl Restoration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commit_log::format::encode_frame;
 
     #[test]
     fn no_group_is_made_of_half_a_backup() {

@@ -18,7 +18,8 @@ pub(crate) async fn begin(
     if !request.at_leader && node.leading_term().is_some() {
         return Err(Status::unavailable("this node leads, and a follower has more time"));
     }
-    node.raft.begin_backup().await.map_err(Status::unavailable)
+    let needed_from = node.state.read().needed_from(node.raft.store());
+    node.raft.begin_backup(needed_from).await.map_err(Status::unavailable)
 }
 
 pub(crate) async fn read_file(

@@ -81,6 +81,9 @@ enum Verb {
     Create {
         #[command(flatten)]
         at: BackupLocation,
+        /// Leave out old messages in tiered storage: a restored broker group then needs the objects of this one
+        #[arg(long)]
+        skip_tiered: bool,
     },
     /// Show all backups, the oldest first
     List {
@@ -96,7 +99,7 @@ enum Verb {
         /// Directory with room for the whole backup [default: the system's temporary directory]
         #[arg(long, value_name = "DIRECTORY")]
         scratch: Option<PathBuf>,
-        /// The tier_to of the broker group: check that old messages are there [default: only count their objects]
+        /// For a backup made with --skip-tiered: check that old messages are in this tier_to [default: only count their objects]
         #[arg(long, value_name = "PLACE")]
         tier_to: Option<String>,
     },
@@ -126,9 +129,9 @@ pub async fn run(args: BackupArgs) -> Result<(), Failure> {
     let output = args.output;
     let meter = Meter::new(output, args.bytes_per_second);
     match args.verb {
-        Verb::Create { at } => {
+        Verb::Create { at, skip_tiered } => {
             let store = Store::open(&at.place)?;
-            let made = create::create(&args.admin.admin(), &store, meter).await?;
+            let made = create::create(&args.admin.admin(), &store, skip_tiered, meter).await?;
             output.print(&BackupView::from(made), |view| {
                 format!("{}: everything up to entry {}", view.name, view.last_index)
             })

@@ -126,28 +126,60 @@ fn an_interrupted_backup_is_none_the_next_copies_what_is_new_and_damage_is_found
 }
 
 #[test]
-fn verify_looks_for_old_messages_in_tiered_storage_or_says_that_it_did_not() {
-    let mut cluster = Cluster::new(1);
-    let (place, tier) = (place(&cluster), cluster.dir.path().join("tier"));
-    let tier_to = format!("--tier-to={}", tier.display());
-    let options = ["--segment-bytes=1048576", "--retention-interval-ms=200", "--tier-after-ms=0"];
-    cluster.options = options.map(str::to_owned).to_vec();
-    cluster.options.push(tier_to.clone());
+fn old_messages_come_back_without_the_objects_of_tiered_storage() {
+    let (mut cluster, tier) = start_tiered();
+    let (place, endpoint) = (place(&cluster), cluster.nodes[0].client());
+    cluster.ok("topic create prices --type compacted");
+    cluster.send(0);
+    for price in ["1.07", "1.08"] {
+        client(&format!("message send prices {price} --key EUR"), &endpoint);
+    }
+    client(&format!("message send t {} --count 50", "x".repeat(50_000)), &endpoint);
+    wait_until_tiered(&cluster);
+    let all = |cluster: &Cluster| [messages(cluster, "t"), messages(cluster, "prices")];
+    let sent = all(&cluster);
+    assert_eq!((sent[0].len(), sent[1].len()), (51, 1));
+    assert_eq!(sent[1][0]["body"], "1.08");
+
+    // The next one must not take this one for complete.
+    cluster.ok(&format!("backup create {place} --skip-tiered"));
+    cluster.ok(&format!("backup create {place}"));
+    // Nothing is fetched twice: the node starts with an empty cache, and finds no object.
+    cluster.nodes[0].stop();
+    std::fs::remove_dir_all(&tier).unwrap();
     cluster.run(0);
-    cluster.wait_for_voters(&[1]);
-    cluster.ok("topic create t");
+    let create = format!("backup create {place}");
+    wait_for("there is another backup", || (cluster.cli(&create).code() == 0).then_some(()));
+    assert_eq!(cluster.ok(&format!("backup verify {place}"))["unchecked_objects"], 0);
+
+    let mut restored = Cluster::new(1);
+    restored.options = cluster.options.clone();
+    cluster.ok(&format!("backup restore {place} --data-dir {}", restored.nodes[0].dir.display()));
+    lose(&mut cluster, 0);
+    restored.run(0);
+    restored.wait_for_voters(&[1]);
+    assert!(all(&restored) == sent, "messages are missing");
+
+    // The new group moves them to objects of its own.
+    let first_segment = restored.nodes[0].dir.join(format!("log/{:020}.log", 0));
+    restored.ok("topic create more");
+    let more = format!("message send more {} --count 25", "x".repeat(50_000));
+    client(&more, &restored.nodes[0].client());
+    wait_for("the restored segment has moved", || (!first_segment.exists()).then_some(()));
+    let group_id = restored.broker_group_of(0)["group_id"].clone();
+    assert_eq!(paths(&tier), [tier.join(group_id.as_str().unwrap())]);
+    assert!(all(&restored) == sent, "messages are missing in the new objects");
+}
+
+#[test]
+fn verify_looks_for_old_messages_in_tiered_storage_or_says_that_it_did_not() {
+    let (cluster, tier) = start_tiered();
+    let (place, tier_to) = (place(&cluster), format!("--tier-to={}", tier.display()));
     while !tier.exists() {
         cluster.fill(0);
     }
-    let paths = |directory: &Path| {
-        Vec::from_iter(std::fs::read_dir(directory).unwrap().map(|item| item.unwrap().path()))
-    };
-    wait_for("closed segments are in the store only", || {
-        let mut segments = paths(&cluster.nodes[0].dir.join("log"));
-        segments.retain(|path| path.extension().is_some_and(|it| it == "log"));
-        (segments.len() == 1).then_some(())
-    });
-    cluster.ok(&format!("backup create {place}"));
+    wait_until_tiered(&cluster);
+    cluster.ok(&format!("backup create {place} --skip-tiered"));
 
     let unchecked = cluster.ok(&format!("backup verify {place}"))["unchecked_objects"].clone();
     assert!(unchecked.as_u64().unwrap() > 0);
@@ -273,6 +305,31 @@ fn a_large_group_comes_back_whole() {
 
 fn place(cluster: &Cluster) -> String {
     cluster.dir.path().join("backups").to_str().unwrap().to_owned()
+}
+
+/// A group of one with the topic `t`, which moves each closed segment at once, and the directory to which it does.
+fn start_tiered() -> (Cluster, PathBuf) {
+    let mut cluster = Cluster::new(1);
+    let tier = cluster.dir.path().join("tier");
+    let options = ["--segment-bytes=1048576", "--retention-interval-ms=200", "--tier-after-ms=0"];
+    cluster.options = options.map(str::to_owned).to_vec();
+    cluster.options.push(format!("--tier-to={}", tier.display()));
+    cluster.run(0);
+    cluster.wait_for_voters(&[1]);
+    cluster.ok("topic create t");
+    (cluster, tier)
+}
+
+fn wait_until_tiered(cluster: &Cluster) {
+    wait_for("closed segments are in the store only", || {
+        let mut segments = paths(&cluster.nodes[0].dir.join("log"));
+        segments.retain(|path| path.extension().is_some_and(|it| it == "log"));
+        (segments.len() == 1).then_some(())
+    });
+}
+
+fn paths(directory: &Path) -> Vec<PathBuf> {
+    std::fs::read_dir(directory).unwrap().map(|item| item.unwrap().path()).collect()
 }
 
 /// A group of one from a backup.

@@ -474,7 +474,7 @@ impl RaftHandle {
     /// Up to where this node may delete its log, if it may up to `index`: also what it finds in the object store. Where
     /// `tier_to` is a directory that was not mounted, there is no other copy.
     pub(super) async fn deletable_before(&self, index: u64) -> u64 {
-        let mut end = index;
+        let (mut end, is_inheriting) = (index, self.is_inheriting());
         for (range, _) in self.member.log.closed_segments() {
             if range.end <= end {
                 continue;
@@ -482,7 +482,8 @@ impl RaftHandle {
             // Another leader may have written the rest, and each object would take a request.
             for entry in [range.end - 1, range.start.max(end)] {
                 let Some(segment) = self.store().remote_segment(entry) else { return end };
-                if self.member.remote.find(&segment).await.is_err() {
+                let is_unsure = is_inheriting && segment.group_id != self.broker_group_id();
+                if is_unsure || self.member.remote.find(&segment).await.is_err() {
                     return end;
                 }
             }
@@ -545,7 +546,7 @@ impl RaftHandle {
     }
 
     /// May wait for the disk, where the tables lie.
-    fn fetch(&self, index: u64) -> Option<Fetch> {
+    pub(super) fn fetch(&self, index: u64) -> Option<Fetch> {
         self.member.remote.fetch(&self.member.shared.store, index)
     }
 }

@@ -58,7 +58,9 @@ use tonic::service::interceptor::InterceptedService;
 
 pub(crate) use self::addressee::Addressee;
 pub(crate) use self::directory::Directory;
+pub(crate) use self::snapshot::CHUNK_BYTES;
 pub(crate) use self::snapshot::ChunkStream;
+pub(crate) use self::snapshot::Chunks;
 pub(crate) use self::snapshot::keep_to_rate;
 pub(crate) use self::snapshot::read_log;
 use crate::commit_log::CommitLog;

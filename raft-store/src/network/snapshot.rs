@@ -34,7 +34,7 @@ use raftmq_env::fs::FileExt;
 use raftmq_env::time::Instant;
 
 /// Bytes of one message.
-const CHUNK_BYTES: usize = 1 << 20;
+pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 /// Messages on their way; with the chunk size this bounds the memory of a transfer.
 const CHUNKS_AHEAD: usize = 4;
 /// A transfer that fell behind its rate may exceed it to make up for at most this much time.
@@ -122,7 +122,7 @@ async fn wait_installed<T>(call: impl Future<Output = T>, snapshots: &SnapshotDi
 pub(crate) type ChunkStream<T> = ReceiverStream<Result<T, Status>>;
 
 /// Sends the parts of a [`ChunkStream`], at most `bytes_per_second`.
-struct Chunks<T> {
+pub(crate) struct Chunks<T> {
     sender: mpsc::Sender<Result<T, Status>>,
     bytes_per_second: Arc<AtomicU64>,
     begin: Instant,
@@ -132,7 +132,7 @@ struct Chunks<T> {
 
 impl<T: Send + 'static> Chunks<T> {
     /// Runs `produce` on a thread that may wait for the disk.
-    fn produce<F>(
+    pub(crate) fn produce<F>(
         bytes_per_second: Arc<AtomicU64>,
         produce: impl FnOnce(Self) -> F + Send + 'static,
     ) -> ChunkStream<T>
@@ -156,7 +156,7 @@ impl<T: Send + 'static> Chunks<T> {
         ReceiverStream::new(receiver)
     }
 
-    async fn send(&mut self, chunk: T, bytes: usize) -> io::Result<()> {
+    pub(crate) async fn send(&mut self, chunk: T, bytes: usize) -> io::Result<()> {
         let gone = |_| io::Error::other("the follower has gone");
         self.sender.send(Ok(chunk)).await.map_err(gone)?;
         let begun = self.next.max(self.begin.elapsed().saturating_sub(CATCH_UP));

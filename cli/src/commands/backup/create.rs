@@ -1,4 +1,5 @@
-//! `raftmq backup create`: copies a snapshot of a follower, and the entries that no earlier backup has.
+//! `raftmq backup create`: copies a snapshot of a follower, and the entries that no earlier backup has. The node serves
+//! those in tiered storage like the others.
 
 use std::time::Duration;
 
@@ -32,11 +33,19 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(70);
 /// it deletes the snapshot.
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(20);
 
-pub async fn create(admin: &Admin, store: &Store, mut meter: Meter) -> Result<Manifest, Failure> {
+pub async fn create(
+    admin: &Admin,
+    store: &Store,
+    skip_tiered: bool,
+    mut meter: Meter,
+) -> Result<Manifest, Failure> {
     let begun_ms = quantity::now_ms();
     let (node, source) = begin(admin).await?;
     let snapshot_bytes: u64 = source.files.iter().map(|file| file.size_bytes).sum();
-    meter.expect(snapshot_bytes + source.log_bytes);
+    let needed = source.needed_first_index.filter(|_| !skip_tiered);
+    let first_index = source.message_first_index.min(needed.unwrap_or(u64::MAX));
+    let tiered_bytes = if skip_tiered { 0 } else { source.tiered_bytes };
+    meter.expect(snapshot_bytes + source.log_bytes + tiered_bytes);
     let mut transfer = Transfer { node, store, meter };
     // At once, since the node keeps it only while it is being read.
     let snapshot = transfer.snapshot(&source).await?;
@@ -44,7 +53,11 @@ pub async fn create(admin: &Admin, store: &Store, mut meter: Meter) -> Result<Ma
     let earlier = manifest::newest_of(store, &broker_group_id).await?;
     let mut log = earlier.map_or_else(Vec::new, |earlier| earlier.log);
     // Retention has deleted the others.
-    log.retain(|part| part.last_index >= source.message_first_index);
+    log.retain(|part| part.last_index >= first_index);
+    if log.first().zip(needed).is_some_and(|(part, needed)| part.first_index > needed) {
+        tracing::warn!("the last backup lacks old messages: copying the whole log again");
+        log.clear();
+    }
     let mut there = 0;
     while there < log.len() && store.has(&log[there].content).await? {
         transfer.meter.pass(log[there].content.bytes);
@@ -56,7 +69,7 @@ pub async fn create(admin: &Admin, store: &Store, mut meter: Meter) -> Result<Ma
         );
         log.truncate(there);
     }
-    let log = transfer.log(log, source.message_first_index).await?;
+    let log = transfer.log(log, first_index).await?;
     let manifest = Manifest {
         cluster: source.cluster,
         broker_group: source.group,
@@ -64,6 +77,7 @@ pub async fn create(admin: &Admin, store: &Store, mut meter: Meter) -> Result<Ma
         node_id: source.node_id,
         begun_ms,
         log,
+        with_tiered: needed.is_some(),
         snapshot_id: source.snapshot_id,
         snapshot,
         ..Manifest::new()

@@ -37,6 +37,9 @@ pub struct Manifest {
     pub begun_ms: u64,
     /// At least one, each going on where the one before ends.
     pub log: Vec<LogPart>,
+    /// Whether `log` also has the entries that tiered storage has moved. Earlier versions left them out.
+    #[serde(default)]
+    pub with_tiered: bool,
     /// The name that the snapshot had on the node.
     pub snapshot_id: String,
     pub snapshot: Vec<SnapshotFile>,

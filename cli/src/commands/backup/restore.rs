@@ -1,12 +1,16 @@
 //! `raftmq backup restore` and `verify`: fill an empty data directory from a backup.
 //!
 //! For a time between two backups, the state of the earlier one and the entries of the later one are put together.
+//!
+//! Entries that tiered storage had moved become ordinary segments. The tables still name the objects of the old group, so
+//! a restore adds an entry that forgets them: the new group then moves these segments to objects of its own.
 
 use std::path::Path;
 
 use raftmq_broker::command;
 use raftmq_broker::command::Command;
 use raftmq_proto::raftmq::NoteRemote;
+use raftmq_proto::raftmq::RemoteSegment;
 use raftmq_raft_store::commit_log::LogPosition;
 use raftmq_raft_store::commit_log::format;
 use raftmq_raft_store::commit_log::format::Frame;
@@ -97,8 +101,14 @@ impl Plan {
             failure.or_hint(format!("delete {}, and start over", directory.display()))
         };
         self.check_time(store).await?;
-        let filled = self.fill(store, directory, meter, |_| ()).await;
-        let (restoration, restored) = filled.map_err(unfinished)?;
+        let filled = self.fill(store, directory, meter).await;
+        let (restoration, restored, notes) = filled.map_err(unfinished)?;
+        // Only a group with objects is sure to have the feature level for this command.
+        if self.has_tiered() && !objects(&restoration, notes).map_err(unfinished)?.is_empty() {
+            let forget = Command::NoteRemote(NoteRemote { segment: None, forget_before: u64::MAX });
+            let body = command::encode_entry(restored.last_written_ms, &[command::encode(&forget)]);
+            restoration.add_commands(&body).await.map_err(|error| unfinished(error.into()))?;
+        }
         let names = self.base.iter().map(Manifest::name).collect::<Vec<_>>();
         let origin = format!(
             "restored from a backup ({}), up to entry {}, written at {}\n",
@@ -112,7 +122,7 @@ impl Plan {
     }
 
     /// Restores into the empty `directory`, and reads everything there. Also returns the number of objects of tiered storage
-    /// that the backup needs, and looks for them in `tier`.
+    /// that the backup needs and does not contain, and looks for them in `tier`.
     pub async fn verify(
         &self,
         store: &Store,
@@ -124,27 +134,21 @@ impl Plan {
             return Err(Failure::failed(format!("the backup is damaged: {hole}"))
                 .hint("make a new one with `raftmq backup create`"));
         }
-        let snapshot_index = self.base.as_ref().and_then(Manifest::snapshot_index);
-        let mut notes: Vec<NoteRemote> = Vec::new();
-        let visit = |frame: &Frame| {
-            if Some(frame.index) > snapshot_index {
-                notes.extend(remote_notes(frame));
-            }
-        };
-        let (restoration, restored) = self.fill(store, directory, meter, visit).await?;
-        let damaged = |error| Failure::failed(format!("the state cannot be read: {error}"));
-        restoration.check().await.map_err(damaged)?;
-        let mut segments = restoration.remote_segments().map_err(damaged)?;
-        // As a node applies the entries after the snapshot.
-        for note in notes {
-            segments.retain(|segment| segment.first_index >= note.forget_before);
-            let end = segments.last().map_or(0, |last| last.next_index);
-            segments.extend(note.segment.filter(|segment| segment.first_index >= end));
+        let (restoration, restored, notes) = self.fill(store, directory, meter).await?;
+        restoration.check().await.map_err(unreadable)?;
+        if self.has_tiered() {
+            return Ok((restored, 0));
         }
+        let segments = objects(&restoration, notes)?;
         if let Some(tier) = tier {
             tier.check_tiered(&segments).await?;
         }
         Ok((restored, segments.len()))
+    }
+
+    /// Whether the log also has the entries that tiered storage had moved.
+    fn has_tiered(&self) -> bool {
+        self.base.as_ref().is_none_or(|base| base.with_tiered)
     }
 
     /// Refuses a time before the first entry, when the group had nothing yet.
@@ -170,14 +174,13 @@ impl Plan {
         Ok(())
     }
 
-    /// Calls `visit` with each entry.
+    /// Also returns what the entries after the snapshot say about objects of tiered storage.
     async fn fill(
         &self,
         store: &Store,
         directory: &Path,
         mut meter: Meter,
-        mut visit: impl FnMut(&Frame),
-    ) -> Result<(Restoration, Restored), Failure> {
+    ) -> Result<(Restoration, Restored, Vec<NoteRemote>), Failure> {
         meter.expect(self.bytes());
         let restoration = Restoration::begin(directory).map_err(|error| {
             Failure::failed(error).hint("give a new or an empty directory, on a disk with room")
@@ -190,6 +193,8 @@ impl Plan {
                 restoration.add_snapshot_file(&base.snapshot_id, &file.name, &bytes)?;
             }
         }
+        let snapshot_index = self.base.as_ref().and_then(Manifest::snapshot_index);
+        let mut notes = Vec::new();
         let base_last = self.base.as_ref().map(|base| base.last().last_index);
         for part in &self.log {
             let bytes = meter.watch(store, store.get(&part.content)).await?;
@@ -202,7 +207,9 @@ impl Plan {
                     is_over = true;
                     break;
                 }
-                visit(&frame);
+                if Some(frame.index) > snapshot_index {
+                    notes.extend(remote_notes(&frame));
+                }
                 restored = Restored { last_index: frame.index, last_written_ms: written_ms };
                 frames.push((LogPosition { term: frame.term, index: frame.index }, raw));
             }
@@ -211,8 +218,26 @@ impl Plan {
                 break;
             }
         }
-        Ok((restoration, restored))
+        Ok((restoration, restored, notes))
     }
+}
+
+/// The objects of tiered storage that the tables name once a node has applied `notes`, which follow the snapshot.
+fn objects(
+    restoration: &Restoration,
+    notes: Vec<NoteRemote>,
+) -> Result<Vec<RemoteSegment>, Failure> {
+    let mut segments = restoration.remote_segments().map_err(unreadable)?;
+    for note in notes {
+        segments.retain(|segment| segment.first_index >= note.forget_before);
+        let end = segments.last().map_or(0, |last| last.next_index);
+        segments.extend(note.segment.filter(|segment| segment.first_index >= end));
+    }
+    Ok(segments)
+}
+
+fn unreadable(error: std::io::Error) -> Failure {
+    Failure::failed(format!("the state cannot be read: {error}"))
 }
 
 /// What an entry says about objects of tiered storage.
