@@ -1,4 +1,4 @@
-"""Checks backups and tiered storage against an S3 server, and measures tiered storage. Takes about three minutes.
+"""Checks backups and tiered storage against an S3 server, and measures tiered storage. Takes about six minutes.
 
 The argument is a release build of raftmq with the feature object-store. The server is MinIO: $MINIO, or `minio` on the
 PATH. A proxy in this script makes the link to it slow, so that the link is the limit and not the processors.
@@ -16,6 +16,7 @@ import re
 import shutil
 import signal
 import socket
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -29,7 +30,9 @@ MIB = 1 << 20
 LINK_BYTES_PER_S, LINK_DELAY_S = 100_000_000 // 8, 0.01
 BODY, BACKLOG, SEGMENT = 16 << 10, 192 * MIB, 16 * MIB
 # The steady load: messages of 1 KiB.
-RATE, SECONDS = 500, 10
+RATE, SECONDS = 500, 5
+# How often quiet and loaded phases alternate. The table has the medians.
+ROUNDS = 3
 KEY, SECRET = "raftmq", os.urandom(16).hex()
 BACKUPS, TIER = "s3://bucket/backups", "s3://bucket/tier"
 
@@ -193,7 +196,14 @@ def fill(topic, size):
 def steady(what, seconds=SECONDS):
     sent = raftmq("bench", "send", "--topic=steady", f"--rate={RATE}", f"--seconds={seconds}")
     check(f"sends succeed {what}", sent["messages"] and not sent["errors"], sent["errors_by_cause"] or "")
-    return f"sends {what}", f"{sent['messages_per_s']:,.0f}/s, p50 {sent['p50_us'] / 1000:.1f} ms, p99 {sent['p99_us'] / 1000:.1f} ms"
+    return sent
+
+
+def latency(what, phases):
+    """A row with the medians of these results of `steady`, and with each p99."""
+    rate, p50, p99 = (statistics.median(sent[name] for sent in phases) for name in ["messages_per_s", "p50_us", "p99_us"])
+    each = ", ".join(f"{sent['p99_us'] / 1000:.1f}" for sent in phases)
+    return f"sends {what}", f"{rate:,.0f}/s, p50 {p50 / 1000:.1f} ms, p99 {p99 / 1000:.1f} ms ({each})"
 
 
 def drain(topic, group, wanted, *options):
@@ -268,28 +278,41 @@ def run():
     backups()
 
     fill("backlog", BACKLOG)
-    # Closes the last segment of the backlog.
-    fill("saved", SEGMENT)
-    wanted, old = count("backlog"), local("log/*.log") - SEGMENT
-    yield steady("without tiering")
-    # As fast as from the store, so that both reads take the same processor time.
-    raftmq("group", "create", "local", f"--receive-rate={LINK_BYTES_PER_S // BODY}")
-    read = POOL.submit(drain, "backlog", "local", wanted)
-    yield steady("without tiering, beside a backlog read at the speed of the link")
-    read.result()
+    # Closes the last segment of the backlog. Together they keep the link busy in all rounds of uploads.
+    fill("saved", 8 * SEGMENT)
+    wanted, before = count("backlog"), local("log/*.log")
 
-    before = local("log/*.log")
-    stop(*group)
-    group = brokers(NODES, f"--tier-to={TIER}", "--tier-after-ms=0")
-    written = "raftmq_tier_written_bytes_total"
-    if not until(lambda: metric(written)):
-        sys.exit(f"nothing goes to the store: {attempt('cluster', 'status')}")
-    begin, first = time.monotonic(), metric(written)
-    yield steady("beside uploads")
-    check("segments go to the store", until(lambda: metric(written) >= old, 90))
-    upload = (metric(written) - first) / (time.monotonic() - begin)
-    yield "upload, with reading each object back", f"{upload / MIB:.1f} MiB/s"
-    check("segments leave the disks", until(lambda: local("log/*.log") < 2 * SEGMENT))
+    def restart(*options):
+        """Empties the caches. Nothing is old enough to move, unless the options say so."""
+        stop(*group)
+        group[:] = brokers(NODES, f"--tier-to={TIER}", *options)
+
+    quiet, loaded = [], []
+    for number in range(ROUNDS):
+        quiet.append(steady("without tiering"))
+        # As fast as from the store, so that both reads take the same processor time.
+        raftmq("group", "create", f"local-{number}", f"--receive-rate={LINK_BYTES_PER_S // BODY}")
+        read = POOL.submit(drain, "backlog", f"local-{number}", wanted)
+        loaded.append(steady("beside a backlog read from the disk"))
+        read.result()
+    yield latency("without tiering", quiet)
+    yield latency("without tiering, beside a backlog read at the speed of the link", loaded)
+
+    quiet, loaded, speeds = [], [], []
+    for _ in range(ROUNDS):
+        restart()
+        quiet.append(steady("between uploads"))
+        restart("--tier-after-ms=0")
+        if not until(lambda: metric("raftmq_tier_written_bytes_total")):
+            sys.exit(f"nothing goes to the store: {attempt('cluster', 'status')}")
+        begin, first = time.monotonic(), UP.bytes
+        loaded.append(steady("beside uploads"))
+        speeds.append((UP.bytes - first) / (time.monotonic() - begin))
+    yield latency("between uploads", quiet)
+    yield latency("beside uploads", loaded)
+    upload = statistics.median(speeds)
+    yield "upload, with reading each object back", f"{upload / MIB:.1f} MiB/s, {100 * upload / link:.0f} % of the link"
+    check("segments leave the disks", until(lambda: local("log/*.log") < 2 * SEGMENT, 90))
     yield "log on the disk of a node, before and after", f"{before / MIB:.0f} MiB, {local('log/*.log') / MIB:.0f} MiB"
     # A snapshot writes the tables to the disk.
     for ports in NODES.values():
@@ -304,13 +327,18 @@ def run():
     check("verify misses them in another place", "are missing in" in error, error)
     outage(server)
 
-    # Empties the caches, and ends the uploads.
-    stop(*group)
-    brokers(NODES, f"--tier-to={TIER}")
-    read = POOL.submit(drain, "backlog", "remote", wanted)
-    yield steady("beside a backlog read from the store")
-    speed, fetched = read.result(), metric("raftmq_tier_read_bytes_total")
-    check("the backlog came from the store", fetched >= wanted * BODY, f"{fetched / MIB:.0f} MiB fetched")
+    quiet, loaded, speeds = [], [], []
+    for number in range(ROUNDS):
+        restart()
+        quiet.append(steady("between reads from the store"))
+        read = POOL.submit(drain, "backlog", f"remote-{number}", wanted)
+        loaded.append(steady("beside a backlog read from the store"))
+        speeds.append(read.result())
+        fetched = metric("raftmq_tier_read_bytes_total")
+        check("the backlog came from the store", fetched >= wanted * BODY, f"{fetched / MIB:.0f} MiB fetched")
+    yield latency("between reads from the store", quiet)
+    yield latency("beside a backlog read from the store", loaded)
+    speed = statistics.median(speeds)
     yield (
         f"backlog of {wanted * BODY / MIB:.0f} MiB in messages of {BODY >> 10} KiB, read from the store",
         f"{speed / MIB:.1f} MiB/s, {100 * speed / link:.0f} % of the link (wanted: 50 %)",
@@ -338,8 +366,8 @@ ENV = {
 BROKER_ERRORS = subprocess.Popen(["grep", "--line-buffered", "-v", " audit: "], stdin=subprocess.PIPE, stdout=sys.stderr).stdin
 processes, failures, rows = [], [], []
 signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))
-signal.signal(signal.SIGALRM, lambda *_: sys.exit("not done after five minutes"))
-signal.alarm(300)
+signal.signal(signal.SIGALRM, lambda *_: sys.exit("not done after twelve minutes"))
+signal.alarm(720)
 try:
     thread(proxy, socket.create_server(("127.0.0.1", LINK_PORT)))
     for row in run():

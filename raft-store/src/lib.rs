@@ -44,6 +44,7 @@ pub use group::RaftGroup;
 pub use group::RaftHandle;
 pub use group::RecordPlace;
 pub use group::StartError;
+pub use group::WrittenObject;
 pub use start_clock::ahead_ms;
 pub use types::Body;
 pub use types::Node;

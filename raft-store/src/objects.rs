@@ -32,6 +32,9 @@ const LEFT_OVER_AFTER: Duration = Duration::from_secs(86_400);
 /// Most bytes in one write request to a bucket, whose progress is only visible when it ends. S3 accepts no smaller parts.
 #[cfg(feature = "object-store")]
 const PART_BYTES: usize = 5 << 20;
+/// Most memory that a read reserves for the size that a bucket announces.
+#[cfg(feature = "object-store")]
+const RESERVED_MAX: u64 = 64 << 20;
 
 /// Where such files lie. With a directory, each call may wait for the disk.
 pub struct Objects {
@@ -103,8 +106,10 @@ impl Objects {
             }
             #[cfg(feature = "object-store")]
             Kind::Bucket(store, root) => {
-                let mut chunks = store.get(&join(root, name)).await?.into_stream();
-                let mut bytes = Vec::new();
+                let answer = store.get(&join(root, name)).await?;
+                // To grow would copy it, and take up to twice the memory.
+                let mut bytes = Vec::with_capacity(answer.meta.size.min(RESERVED_MAX) as usize);
+                let mut chunks = answer.into_stream();
                 while let Some(chunk) = chunks.try_next().await? {
                     self.note_moved(chunk.len());
                     bytes.extend_from_slice(&chunk);

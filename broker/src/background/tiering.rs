@@ -15,7 +15,9 @@ use std::time::Duration;
 use raftmq_env::time;
 use raftmq_env::time::Instant;
 use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::WrittenObject;
 use raftmq_raft_store::commit_log::ClosedSegment;
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::retention;
@@ -67,17 +69,43 @@ async fn rounds(node: &Node) {
     }
 }
 
+/// Writes the next object while it reads back the one before: a link carries both directions at once. At most three objects
+/// are on their way: one is written, one waits, one is read back.
 async fn move_old(node: &Node) -> Result<(), String> {
+    let (sender, receiver) = mpsc::channel(1);
+    let (written, noted) = tokio::join!(write_due(node, sender), note_written(node, receiver));
+    noted.and(written)
+}
+
+async fn write_due(node: &Node, written: mpsc::Sender<WrittenObject>) -> Result<(), String> {
     for (entries, ClosedSegment { bytes, closed_at }) in due(node) {
         let mut next = entries.start.max(node.raft.store().remote_end());
         if next < entries.end {
             retention::carry(node, next..entries.end, bytes / CARRIED_PART, false).await;
         }
         while next < entries.end {
-            let segment = node.raft.copy_to_store(next..entries.end, closed_at).await?;
-            note(node, wire::NoteRemote { segment: Some(segment), forget_before: 0 }).await?;
-            // Another leader may have noted a shorter part meanwhile: then this one was ignored, and its rest is missing.
-            next = node.raft.store().remote_end();
+            let object = node.raft.copy_to_store(next..entries.end, closed_at).await?;
+            next = object.next_index();
+            if written.send(object).await.is_err() {
+                return Ok(());
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Reads each object back, and has the group note it.
+async fn note_written(
+    node: &Node,
+    mut written: mpsc::Receiver<WrittenObject>,
+) -> Result<(), String> {
+    while let Some(object) = written.recv().await {
+        let segment = node.raft.check_in_store(object).await?;
+        note(node, wire::NoteRemote { segment: Some(segment), forget_before: 0 }).await?;
+        // Another leader has noted another part meanwhile, so this one was ignored. The next one could leave a gap: the next
+        // round resumes where the group is.
+        if node.raft.store().remote_end() != segment.next_index {
+            break;
         }
     }
     Ok(())

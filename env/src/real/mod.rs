@@ -73,6 +73,7 @@ pub mod time {
 pub mod task {
     use std::io;
     use std::iter;
+    use std::sync::LazyLock;
     use std::sync::mpsc;
     use std::time::Duration;
 
@@ -92,6 +93,33 @@ pub mod task {
     {
         let runtime = Handle::current();
         spawn_blocking(move || runtime.block_on(future))
+    }
+
+    /// The nice value of threads for transfers. On a busy processor each gets a third of the time of another thread: with
+    /// much less, uploads would fall behind the producers.
+    const TRANSFER_NICE: i32 = 5;
+
+    /// The same for bulk transfers, on threads of lower priority. These also serve the connections that the future opens.
+    /// Nobody waits for them when the process exits, so the future must not use the tables.
+    pub fn spawn_transfer<F>(future: F) -> tokio::task::JoinHandle<F::Output>
+    where
+        F: Future + Send + 'static,
+        F::Output: Send + 'static,
+    {
+        static THREADS: LazyLock<io::Result<tokio::runtime::Runtime>> = LazyLock::new(|| {
+            tokio::runtime::Builder::new_multi_thread()
+                .worker_threads(1)
+                .thread_name("transfer")
+                // On Linux this is for one thread. An error means that its priority is lower already.
+                .on_thread_start(|| _ = rustix::process::setpriority_process(None, TRANSFER_NICE))
+                .enable_all()
+                .build()
+        });
+        match &*THREADS {
+            Ok(threads) => threads.spawn_blocking(move || threads.block_on(future)),
+            // The system had no thread or descriptor left.
+            Err(_) => spawn_reading(future),
+        }
     }
 
     /// Blocks this thread for `duration`.
@@ -221,6 +249,16 @@ pub mod task {
     #[cfg(test)]
     mod tests {
         use super::*;
+
+        /// An HTTP client serves each connection in a task that it spawns.
+        #[tokio::test]
+        async fn a_transfer_and_its_tasks_run_on_threads_of_their_own() {
+            let name = || std::thread::current().name().map(str::to_owned);
+            let names = async move { [name(), spawn(async move { name() }).await.unwrap()] };
+            for name in spawn_transfer(names).await.unwrap() {
+                assert_eq!(name.as_deref(), Some("transfer"));
+            }
+        }
 
         #[tokio::test]
         async fn while_one_thread_waits_in_a_call_another_one_listens() {

@@ -84,6 +84,8 @@ where
     spawn_thread(future)
 }
 
+pub use self::spawn_reading as spawn_transfer;
+
 pub struct Threads(Handle);
 
 impl Threads {

@@ -60,6 +60,7 @@ pub(crate) use self::new_group::reserve as reserve_for_new_group;
 pub use self::propose::ProposeError;
 pub use self::read::RecordPlace;
 use self::remote::RemoteLog;
+pub use self::remote::WrittenObject;
 pub(crate) use self::spare::has_room_for;
 pub(crate) use self::start::lock;
 pub use self::status::MemberInfo;

@@ -75,6 +75,19 @@ pub(crate) struct RemoteLog {
     failures: Mutex<BTreeMap<&'static str, (Instant, String)>>,
 }
 
+/// An object that was written, and not read back yet.
+pub struct WrittenObject {
+    segment: wire::RemoteSegment,
+    content: Vec<u8>,
+}
+
+impl WrittenObject {
+    /// The index after its last entry.
+    pub fn next_index(&self) -> u64 {
+        self.segment.next_index
+    }
+}
+
 /// An object that is in memory, or on its way.
 struct Fetched {
     next_index: u64,
@@ -307,7 +320,7 @@ impl RemoteLog {
         }
     }
 
-    /// Runs `work` on a thread that may wait: as long as there is progress, and as one of a limited number.
+    /// Runs `work` on a thread that serves no clients: as long as there is progress, and as one of a limited number.
     async fn run<T: Send + 'static>(
         &self,
         objects: &Objects,
@@ -321,7 +334,7 @@ impl RemoteLog {
                 let _permit = permit;
                 work.await
             };
-            task::spawn_reading(work).await.map_err(io::Error::other)?
+            task::spawn_transfer(work).await.map_err(io::Error::other)?
         };
         objects.while_moving(running).await?
     }
@@ -376,7 +389,7 @@ impl RaftHandle {
 
     /// The same for copying entries there.
     pub fn tier_write_failure(&self) -> Option<String> {
-        self.member.remote.failure(|operation| matches!(operation, "found" | "written"))
+        self.member.remote.failure(|operation| matches!(operation, "found" | "written" | "checked"))
     }
 
     /// The same for reading entries there.
@@ -384,9 +397,8 @@ impl RaftHandle {
         self.member.remote.failure(|operation| operation == "read")
     }
 
-    /// Copies entries to the object store, the first of `entries` and as many as one object holds, and reads them back.
-    /// Once the group has noted the result, every node may delete its own copy. `closed_at` is when their segment was
-    /// closed.
+    /// Copies entries to the object store, the first of `entries` and as many as one object holds. `closed_at` is when their
+    /// segment was closed. [`Self::check_in_store`] comes next.
     ///
     /// # Errors
     /// This node lacks a part of the log, or the store's.
@@ -394,7 +406,7 @@ impl RaftHandle {
         &self,
         entries: Range<u64>,
         closed_at: SystemTime,
-    ) -> Result<wire::RemoteSegment, String> {
+    ) -> Result<WrittenObject, String> {
         let Member { log, remote, config, .. } = &*self.member;
         if log.missing().is_some() {
             return Err("this node does not have the whole log".to_owned());
@@ -418,27 +430,45 @@ impl RaftHandle {
         let Some((last, _)) = frames.last().filter(|_| first_index == Some(entries.start)) else {
             return Err(format!("entry {} was deleted meanwhile", entries.start));
         };
-        let content = Vec::from_iter(frames.iter().map(|(_, raw)| &raw[..])).concat();
         let segment = wire::RemoteSegment {
             group_id: self.broker_group_id(),
             first_index: entries.start,
             next_index: last.index + 1,
-            bytes: content.len() as u64,
+            bytes: frames.iter().map(|(_, raw)| raw.len() as u64).sum(),
             closed_ms: closed_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64,
         };
-        drop(frames);
         let name = name_of(&segment);
         let write = move |objects: Arc<Objects>| async move {
+            let content = Vec::from_iter(frames.iter().map(|(_, raw)| &raw[..])).concat();
+            drop(frames);
             objects.write(&name, &content).await?;
-            // There will be no other copy.
+            Ok::<_, io::Error>(content)
+        };
+        let content = remote.ask("written", write).await?;
+        keep_to_rate(begun, segment.bytes, &config.transfer_bytes_per_second).await;
+        Ok(WrittenObject { segment, content })
+    }
+
+    /// Reads an object back, since there will be no other copy. Once the group has noted the result, every node may delete
+    /// its own.
+    ///
+    /// # Errors
+    /// It is not as it was written, or the store's.
+    pub async fn check_in_store(
+        &self,
+        written: WrittenObject,
+    ) -> Result<wire::RemoteSegment, String> {
+        let WrittenObject { segment, content } = written;
+        let name = name_of(&segment);
+        let check = move |objects: Arc<Objects>| async move {
             match objects.read(&name).await? == content {
                 true => Ok(()),
                 false => Err(io::Error::other(format!("{name} is not as it was written"))),
             }
         };
-        remote.ask("written", write).await?;
+        // Not as "written": the next write, which runs meanwhile, would hide the failure.
+        self.member.remote.ask("checked", check).await?;
         metrics::counter!("raftmq_tier_written_bytes_total").increment(segment.bytes);
-        keep_to_rate(begun, segment.bytes, &config.transfer_bytes_per_second).await;
         Ok(segment)
     }
 
