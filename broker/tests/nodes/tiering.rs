@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use raftmq_broker::Config;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::raftmq::history_event::Kind;
 use raftmq_proto::v2;
 use raftmq_proto::v2::Code;
@@ -158,6 +159,40 @@ async fn a_replaced_node_reads_old_messages_from_the_store_and_its_loss_costs_no
     std::fs::rename(&lost, &place).unwrap();
     receive_all(&cluster, "t", "late", MESSAGES).await;
     receive_all(&cluster, "new", "late", 10).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn operators_learn_in_time_that_the_store_does_not_answer() {
+    let place = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::start_with(1, |config| tiered(config, place.path())).await;
+    cluster.create("t", "g").await;
+    send(&cluster, "t", 20).await;
+    wait_for("closed segments are in the store only", async || has_moved_all(&cluster, 0)).await;
+    cluster.stop_node(0).await;
+    // A read of a pipe hangs for as long as somebody has it open for writing.
+    let first = objects(place.path()).pop_first().unwrap();
+    std::fs::remove_file(&first).unwrap();
+    assert!(std::process::Command::new("mkfifo").arg(&first).status().unwrap().success());
+    let _pipe = std::fs::File::options().read(true).write(true).open(&first).unwrap();
+    cluster.start_node(0).await;
+    cluster.ready().await;
+
+    let (mut peeker, mut finder) = (cluster.admin(0).await, cluster.admin(0).await);
+    let peek = wire::PeekMessagesRequest {
+        topic: "t".into(),
+        offset: Some(0),
+        count: 100,
+        ..Default::default()
+    };
+    let by = Some(By::MessageId("id-0".into()));
+    let find = wire::FindMessagesRequest { topic: "t".into(), by, ..Default::default() };
+    let both = async { tokio::join!(peeker.peek_messages(peek), finder.find_messages(find)) };
+    let answers = tokio::time::timeout(Duration::from_secs(20), Box::pin(both)).await;
+    let (peeked, found) = answers.expect("operators wait for as long as the store hangs");
+    for status in [peeked.unwrap_err(), found.unwrap_err()] {
+        let text = status.message();
+        assert!(text.contains("old messages lie in") && text.contains("takes long"), "{status:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

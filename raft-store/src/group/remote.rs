@@ -49,7 +49,7 @@ const OBJECT_BYTES: usize = 4 << 20;
 const AHEAD_MAX: usize = 8;
 /// Requests to the store at a time. Each has a thread that may wait.
 const REQUESTS_MAX: usize = 16;
-/// Longest wait of a consumer. The fetch continues, and the next try finds it done.
+/// Longest wait of a consumer or an operator. The fetch continues, and the next try finds it done.
 const READ_WITHIN: Duration = Duration::from_secs(5);
 /// Time from the beginning of a fetch that failed to the next one of the same object.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -339,6 +339,16 @@ impl RemoteLog {
         objects.while_moving(running).await?
     }
 
+    /// Blocks this thread until `fetch` is done, for at most [`READ_WITHIN`].
+    fn wait_for(&self, fetch: Fetch) -> Result<Frames, ReadError> {
+        let fetched = fetch.peek().cloned().or_else(|| {
+            // In a task: on this thread, a timer would panic when the runtime ends.
+            let waiting = async move { tokio::time::timeout(READ_WITHIN, fetch).await };
+            block_on(task::spawn(waiting)).ok()?.ok()
+        });
+        fetched.unwrap_or_else(|| Err(self.takes_long())).map_err(ReadError::Remote)
+    }
+
     fn takes_long(&self) -> String {
         format!("old messages lie in {}, which takes long to answer", self.place())
     }
@@ -536,7 +546,7 @@ impl RaftHandle {
         if entries.start < log.message_first()
             && let Some(fetch) = self.fetch(entries.start)
         {
-            let frames = block_on(fetch).map_err(ReadError::Remote)?;
+            let frames = self.member.remote.wait_for(fetch)?;
             let wanted = frames.iter().filter(|(frame, _)| entries.contains(&frame.index));
             return Ok(wanted.cloned().collect());
         }
@@ -546,7 +556,7 @@ impl RaftHandle {
     /// The record at `place`, which is not in the log here. May wait for the object store.
     pub(super) fn wait_for_remote(&self, place: &RecordPlace) -> Result<Bytes, ReadError> {
         let fetch = self.fetch(place.index).ok_or(ReadError::Absent { index: place.index })?;
-        record_in(&block_on(fetch).map_err(ReadError::Remote)?, place)
+        record_in(&self.member.remote.wait_for(fetch)?, place)
     }
 
     /// Reads those of `records` from the object store that are not in the log here.
