@@ -66,6 +66,8 @@ pub(super) const PAUSE_MIN: Duration = Duration::from_millis(100);
 const POSTPONED_FOR: Duration = Duration::from_secs(2);
 /// Left of the deadline when a receive stops waiting for messages that it reads: it still has to take them back.
 const POSTPONED_BEFORE: Duration = Duration::from_millis(165);
+/// A disk that needs less than this for the messages of an answer may be healthy.
+const READ_SLOW: Duration = Duration::from_secs(1);
 /// Languages whose clients take messages of up to 4 MiB, the default of gRPC libraries.
 const LIMITED_LANGUAGES: [&str; 4] = ["DOTNET", "HTTP", "NODE_JS", "RUST"];
 /// Largest message that they get, as it is stored without compression. An answer adds at least 100 bytes to it.
@@ -492,10 +494,17 @@ impl Taker<'_> {
         let found: Vec<_> =
             granted.iter().filter_map(|grant| Some((grant, entry(grant)?))).collect();
         let read = node.read_all(found.iter().map(|(_, entry)| *entry));
-        let within = self.caller.remaining().saturating_sub(POSTPONED_BEFORE);
+        // A receive that is woken at the end of its wait has little more than `POSTPONED_BEFORE` left, or less.
+        let remaining = self.caller.remaining();
+        let left = remaining.saturating_sub(POSTPONED_BEFORE).max(remaining / 2);
         // A delivery that is visible again cannot be taken back: it would count as an attempt, although nobody got the message.
-        let within = within.min(receive.invisible * 3 / 4);
-        let read = tokio::time::timeout(within, read).await.unwrap_or_else(|_| {
+        let read = tokio::time::timeout(left.min(receive.invisible * 3 / 4), read).await;
+        // Nothing has failed: the wait ends as if the messages had come a moment later.
+        let is_wait_over = read.is_err()
+            && !receive.wait.is_zero()
+            && left < READ_SLOW
+            && found.iter().all(|(_, entry)| entry.log_index >= node.raft.log().message_first());
+        let read = read.unwrap_or_else(|_| {
             found.iter().map(|_| Err(ReadError::Remote(READ_LATE.to_owned()))).collect()
         });
         let maker = ack::maker(node);
@@ -557,7 +566,7 @@ impl Taker<'_> {
             super::count_out(node, self.ids, is_retry, bytes);
         }
         match unavailable {
-            Some(refusal) if messages.is_empty() => Err(refusal),
+            Some(refusal) if messages.is_empty() && !is_wait_over => Err(refusal),
             _ => Ok(messages),
         }
     }
@@ -905,6 +914,21 @@ pub(super) mod tests {
             let is_refused = matches!(received, Err(Failure::Refused(Refusal::Unavailable(_))));
             assert!(is_refused, "{received:?}");
         }
+        drop(reads);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_wait_that_ends_while_the_disk_is_read_is_no_failure() {
+        let (node, raft, _directory) = assemble_alone().await;
+        // Too large to be kept in memory.
+        let record = vec![0; 32 << 20].into();
+        fill(&node, false, vec![NewMessage { record, ..NewMessage::default() }]).await;
+        let reads = hold_up_reads(&node);
+        let receive = Receive { wait: Duration::from_secs(20), ..receive(1) };
+        let deadline = Instant::now() + crate::consume::ANSWER_RESERVE;
+        let caller = Caller { deadline, ..Caller::for_test(&node) };
+        assert!(receive.carry_out(&node, &caller).await.unwrap().is_empty());
         drop(reads);
         raft.shutdown().await;
     }
