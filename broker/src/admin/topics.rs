@@ -133,6 +133,10 @@ async fn update_here(
     let queue_count = update.queue_count;
     if let Some(count) = queue_count {
         check_queue_count(&topic, count)?;
+        // All its messages have an order: new queues stay empty unless message groups move there.
+        if route::is_ordered(&topic.message_types, topic.compacted) {
+            split_queues(node, &topic, count).await?;
+        }
     }
     if update == (wire::UpdateTopic { name: update.name.clone(), ..Default::default() }) {
         // In the log, a change of nothing lifts the limit.
@@ -151,6 +155,23 @@ async fn update_here(
             other => panic!("updating a topic was answered with {other:?}"),
         }
     }
+}
+
+async fn split_queues(
+    node: &Node,
+    topic: &wire::TopicRecord,
+    queue_count: u32,
+) -> Result<(), Status> {
+    let command = Command::SplitQueues(wire::SplitQueues { topic_id: topic.id, queue_count });
+    let mut count = topic.queue_count;
+    // One command adds a limited number.
+    while count < queue_count {
+        count = match change(node, &command).await? {
+            CommandReply::Topic(topic) => topic.queue_count,
+            other => panic!("splitting queues was answered with {other:?}"),
+        };
+    }
+    Ok(())
 }
 
 /// 0: as long as the broker keeps messages.
@@ -202,22 +223,10 @@ fn check_queue_count(topic: &wire::TopicRecord, count: u32) -> Result<(), Status
     if names::group_of_topic(name).is_some() {
         return refuse("holds the retries or dead letters of a consumer group, all in one queue");
     }
-    if topic.compacted {
-        return refuse(
-            "is compacted: each key stays in its queue, and more queues would be empty. Create another topic with \
-             more queues",
-        );
+    if topic.message_types == [i32::from(MessageType::Lite)] {
+        return refuse("is of type LITE: each of its lite topics has a queue of its own");
     }
-    match topic.message_types[..] {
-        [only] if only == i32::from(MessageType::Fifo) => refuse(
-            "is of type FIFO: to keep their order, its message groups stay in the queues that they are in, and \
-             more queues would be empty. Create another topic with more queues",
-        ),
-        [only] if only == i32::from(MessageType::Lite) => {
-            refuse("is of type LITE: each of its lite topics has a queue of its own")
-        }
-        _ => Ok(()),
-    }
+    Ok(())
 }
 
 /// What may be sent to a topic, each once and in order; the state holds nothing that clients do not

@@ -90,8 +90,8 @@ pub(crate) struct Request<'a> {
 impl Request<'_> {
     /// What it may receive.
     pub(super) fn receivable<'a>(&self, state: &'a SharedState) -> Receivable<'a> {
-        let Self { ids, now_ms, max_attempts, count, .. } = *self;
-        Receivable { state, ids, now_ms, max_attempts, count }
+        let Self { ids, now_ms, max_attempts, count, fifo, .. } = *self;
+        Receivable { state, ids, now_ms, max_attempts, count, fifo }
     }
 }
 

@@ -319,15 +319,9 @@ pub(crate) fn queue(
     message_group_hash: u64,
     priority: Option<u32>,
 ) -> u32 {
-    let with_message_groups = match topic.message_group_queue_count {
-        0 => topic.queue_count,
-        first => first,
-    };
     match priority {
         Some(priority) => priority.min(topic.queue_count - 1),
-        None if message_group_hash != 0 => {
-            (message_group_hash % u64::from(with_message_groups)) as u32
-        }
+        None if message_group_hash != 0 => state::Splits::of(topic).queue(message_group_hash),
         None => NEXT_QUEUE.fetch_add(1, Ordering::Relaxed) % topic.queue_count,
     }
 }

@@ -49,7 +49,7 @@ const VERSION: u8 = 2;
 /// The last kind of command that each feature level has, from level 0 on. A release that adds kinds adds a level:
 /// no command is written before all nodes of the group have its level (docs/upgrades.md). Kinds 34 to 49 stay unused: they
 /// would count as level 1.
-const LAST_KINDS: [u8; 2] = [30, 50];
+const LAST_KINDS: [u8; 3] = [30, 50, 51];
 /// The highest feature level that this version has.
 pub const FEATURE_LEVEL: u32 = LAST_KINDS.len() as u32 - 1;
 /// For errors.
@@ -113,6 +113,7 @@ pub enum Command {
     DeleteUser(wire::DeleteUser),
     Drain(wire::Drain),
     NoteRemote(wire::NoteRemote),
+    SplitQueues(wire::SplitQueues),
     /// One that creates, changes or deletes a topic, consumer group or user, with the time at which that happened.
     At(Box<Command>, wire::Times),
 }
@@ -322,6 +323,7 @@ pub fn encode(command: &Command) -> Encoded {
         Command::CommitOffsets(message) => (32, message.encode_to_vec().into()),
         Command::TrimQueues(message) => (33, message.encode_to_vec().into()),
         Command::NoteRemote(message) => (50, message.encode_to_vec().into()),
+        Command::SplitQueues(message) => (51, message.encode_to_vec().into()),
         Command::At(command, times) => {
             let Encoded { kind, body, .. } = encode(command);
             let at = wire::At { times: Some(*times) }.encode_to_vec();
@@ -347,6 +349,7 @@ fn changes(command: &Command) -> usize {
         Command::CommitOffsets(commit) => commit.queues.len(),
         Command::Trim(_) | Command::TrimQueues(_) | Command::ExpireLiteTopics(_) => CHANGES_MAX,
         Command::UpdateTopic(update) if update.queue_count.is_some() => CHANGES_MAX,
+        Command::SplitQueues(_) => CHANGES_MAX,
         Command::DeleteTopic(_) | Command::DeleteGroup(_) => DELETION_CHANGES,
         Command::At(command, _) => changes(command),
         Command::Carry(carry) => carry.records.len(),
@@ -539,6 +542,7 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
         32 => Command::CommitOffsets(message(body)?),
         33 => Command::TrimQueues(message(body)?),
         50 => Command::NoteRemote(message(body)?),
+        51 => Command::SplitQueues(message(body)?),
         other => {
             let text = format!(
                 "command kind {other} is not known to {THIS_VERSION}: start the later version that wrote it"
@@ -697,7 +701,7 @@ mod tests {
                 levels[level as usize].push(kind);
             }
         }
-        assert_eq!(levels, [Vec::from_iter(1..=30_u8), vec![31, 32, 33, 50]]);
+        assert_eq!(levels, [Vec::from_iter(1..=30_u8), vec![31, 32, 33, 50], vec![51]]);
     }
 
     #[test]

@@ -19,6 +19,7 @@ mod receivable;
 mod recent;
 pub(crate) mod rules;
 mod shared;
+mod splits;
 mod total;
 mod view;
 
@@ -81,6 +82,7 @@ use self::rules::Rules;
 pub(crate) use self::shared::LONG_READS;
 pub use self::shared::SharedState;
 pub use self::shared::StateGuard;
+pub(crate) use self::splits::Splits;
 pub use self::total::Total;
 pub use self::view::ConsumptionView;
 pub use self::view::LiteView;

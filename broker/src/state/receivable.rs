@@ -30,6 +30,8 @@ pub(crate) struct Receivable<'a> {
     pub(crate) max_attempts: u32,
     /// Messages that the receive takes at most.
     pub(crate) count: usize,
+    /// The receive keeps the order of message groups.
+    pub(crate) fifo: bool,
 }
 
 /// How far the group is in the topic.
@@ -44,7 +46,7 @@ pub(crate) struct Cursors {
     pub(crate) subscriptions_at: u64,
 }
 
-/// The new messages of a queue: `next_offset..max`.
+/// The new messages of a queue that the group may get now: `next_offset..max`.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Cursor {
     pub(crate) next_offset: u64,
@@ -100,10 +102,11 @@ impl Receivable<'_> {
     pub(crate) fn cursors(self) -> Option<Cursors> {
         let state = self.state.read();
         let (topic, own) = (state.topics.get(&self.ids.1)?, state.consumptions.get(&self.ids)?);
-        let queues = (0..).zip(&topic.queues).map(|(queue_id, queue)| Cursor {
-            next_offset: own.queues.get(&queue_id).map_or(queue.min, |it| it.next_offset),
-            max: queue.max,
-            is_whole: queue.is_whole(),
+        let queues = (0..).zip(&topic.queues).map(|(queue_id, queue)| {
+            let next_offset = own.queues.get(&queue_id).map_or(queue.min, |it| it.next_offset);
+            let waits = self.fifo && topic.waits_for_parent(Some(own), queue_id);
+            let max = if waits { next_offset } else { queue.max };
+            Cursor { next_offset, max, is_whole: queue.is_whole() }
         });
         Some(Cursors {
             queues: queues.collect(),

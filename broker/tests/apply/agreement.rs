@@ -169,6 +169,9 @@ pub fn commands() -> impl Strategy<Value = Command> {
         1 => (1..4u32, 0..2u64).prop_map(|(topic_id, to_broker_group_id)| {
             Command::Drain(wire::Drain { draining: true, topic_id, to_broker_group_id })
         }),
+        1 => (1..4u32, 1..6u32).prop_map(|(topic_id, queue_count)| {
+            Command::SplitQueues(wire::SplitQueues { topic_id, queue_count })
+        }),
         1 => (0..20u64).prop_map(|first_index| Command::NoteRemote(wire::NoteRemote {
             segment: Some(wire::RemoteSegment {
                 first_index, next_index: first_index + 2, ..Default::default()

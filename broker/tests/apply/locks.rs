@@ -1,6 +1,7 @@
 //! A queue that a member of a group reads in order belongs to it alone.
 
 use raftmq_broker::command::Command;
+use raftmq_broker::command::NewMessage;
 use raftmq_broker::state::CommandReply;
 use raftmq_proto::raftmq as wire;
 
@@ -9,7 +10,17 @@ use crate::replica::commands;
 use crate::setup;
 
 fn lock(replica: &mut Replica, time_ms: u64, client_id: &str, duration_ms: u64) -> bool {
-    let queues = vec![wire::QueueId { topic_id: 1, queue_id: 0 }];
+    lock_queue(replica, time_ms, 0, client_id, duration_ms)
+}
+
+fn lock_queue(
+    replica: &mut Replica,
+    time_ms: u64,
+    queue_id: u32,
+    client_id: &str,
+    duration_ms: u64,
+) -> bool {
+    let queues = vec![wire::QueueId { topic_id: 1, queue_id }];
     let client_id = client_id.to_owned();
     let command =
         Command::LockQueues(wire::LockQueues { group_id: 1, client_id, queues, duration_ms });
@@ -38,4 +49,19 @@ fn a_lock_does_not_begin_to_consume() {
     let mut replica = setup::with(commands::group("g", 3));
     lock(&mut replica, 10, "a", 50);
     assert!(setup::consumption(&replica).queues.is_empty());
+}
+
+#[test]
+fn a_split_queue_is_locked_only_after_the_earlier_messages_of_its_message_groups() {
+    let mut replica = setup::with(commands::group("g", 3));
+    // Both are sent to queue 0: the leader chose the queue of the second one before the split.
+    let send =
+        |id| commands::send(vec![NewMessage { message_group_hash: 3, ..commands::message(id) }]);
+    let split = Command::SplitQueues(wire::SplitQueues { topic_id: 1, queue_count: 4 });
+    let mut replies = replica.apply(10, &[send("first"), split, send("second")]);
+    assert_eq!(setup::sent(replies.remove(2))[0].queue_id, 3);
+    replica.reload();
+    assert!(!lock_queue(&mut replica, 11, 3, "a", 50), "queue 0 has its first message");
+    setup::one(&mut replica, 12, commands::commit(1));
+    assert!(lock_queue(&mut replica, 13, 3, "a", 50));
 }

@@ -210,14 +210,73 @@ async fn a_topic_gets_more_queues_while_it_is_consumed() {
     cluster::send(&mut client, ordered.collect()).await;
     assert_eq!(ends(admin.clone()).await, expected);
 
-    admin.create_topic(create("fifo", &[v2::MessageType::Fifo])).await.unwrap();
-    for (request, why) in
-        [(update("t", 3), "cannot have fewer"), (update("fifo", 3), "to keep their order")]
-    {
-        let refused = admin.update_topic(request).await.unwrap_err();
-        assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
-        assert!(refused.message().contains(why), "{refused}");
+    let refused = admin.update_topic(update("t", 3)).await.unwrap_err();
+    assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
+    assert!(refused.message().contains("cannot have fewer"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_fifo_topic_gets_more_queues_and_keeps_the_order_of_its_message_groups() {
+    const MESSAGE_GROUPS: usize = 48;
+    const EACH: usize = 20;
+    let cluster = Cluster::start(1).await;
+    let (mut admin, mut client) = (cluster.admin(0).await, cluster.client(0).await);
+    let (name, message_types) = ("t".to_owned(), vec![v2::MessageType::Fifo.into()]);
+    let topic =
+        wire::CreateTopicRequest { name, queue_count: 2, message_types, ..Default::default() };
+    admin.create_topic(topic).await.unwrap();
+    let group = wire::CreateGroupRequest { name: "g".into(), fifo: true, ..Default::default() };
+    admin.create_group(group).await.unwrap();
+    let send = async |mut client: Client, message_group: usize, numbers: std::ops::Range<usize>| {
+        for number in numbers {
+            let mut sent = message("t", &format!("{message_group}-{number}"), &number.to_string());
+            let properties = sent.system_properties.as_mut().unwrap();
+            properties.message_type = v2::MessageType::Fifo.into();
+            properties.message_group = Some(message_group.to_string());
+            assert_eq!(code(&cluster::send(&mut client, vec![sent]).await.status), Code::Ok);
+        }
+    };
+    // Sends are under way during each change.
+    for (queue_count, numbers) in [(3, 0..EACH / 2), (8, EACH / 2..EACH)] {
+        let sends = (0..MESSAGE_GROUPS).map(|it| send(client.clone(), it, numbers.clone()));
+        let update = async {
+            send(client.clone(), MESSAGE_GROUPS, numbers.start..numbers.start + 3).await;
+            let (name, queue_count) = ("t".to_owned(), Some(queue_count));
+            let update = wire::UpdateTopicRequest { name, queue_count, ..Default::default() };
+            admin.update_topic(update).await.unwrap();
+        };
+        tokio::join!(futures::future::join_all(sends), update);
     }
+    let describe = wire::DescribeTopicRequest { name: "t".into(), ..Default::default() };
+    let queues = admin.describe_topic(describe).await.unwrap().into_inner().queues;
+    assert!(queues.len() == 8 && queues.iter().all(|it| it.max_offset > 0), "{queues:?}");
+
+    // One consumer takes all that it may. The next receive waits, and only acknowledgements can wake it.
+    let (mut received, mut out) = (vec![Vec::new(); MESSAGE_GROUPS + 1], Vec::new());
+    let mut consumer = cluster.client(0).await;
+    while received.iter().map(Vec::len).sum::<usize>() < MESSAGE_GROUPS * EACH + 6 {
+        let began = Instant::now();
+        let acknowledge = async {
+            for some in out.chunks(32) {
+                cluster::ack(&mut client, "t", "g", some).await;
+            }
+        };
+        (out, _) = tokio::join!(cluster::receive(&mut consumer, "t", "g", PATIENCE), acknowledge);
+        assert!(began.elapsed() < PATIENCE / 2, "a receive was not woken");
+        loop {
+            let more = cluster::receive(&mut consumer, "t", "g", Duration::ZERO).await;
+            if more.is_empty() {
+                break;
+            }
+            out.extend(more);
+        }
+        for message in &out {
+            let message_group = message.system_properties.as_ref().unwrap().message_group();
+            let number: usize = str::from_utf8(&message.body).unwrap().parse().unwrap();
+            received[message_group.parse::<usize>().unwrap()].push(number);
+        }
+    }
+    assert!(received.iter().all(|numbers| numbers.is_sorted()), "{received:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

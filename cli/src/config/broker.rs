@@ -190,7 +190,7 @@ pub struct BrokerKeys {
     #[serde(skip_serializing)]
     pub first_user: Option<Hidden>,
 
-    /// Highest feature level that this node uses; set that of an older version to be able to go back to it [default: 1]
+    /// Highest feature level that this node uses; set that of an older version to be able to go back to it [default: 2]
     #[arg(long, env = "RAFTMQ_FEATURE_LEVEL", value_name = "LEVEL")]
     pub feature_level: Option<u32>,
 

@@ -140,6 +140,7 @@ impl Step<'_> {
             return;
         }
         progress.next_offset = part.next_offset;
+        self.wake_after_split(state, ids.1, (part.queue_id, part.from_offset));
         // Messages that were taken out after the leader chose them are gone.
         let queue = state.topics.get(&ids.1).and_then(|it| it.queue(part.queue_id));
         let holes = queue.is_some_and(|queue| queue.holes);
@@ -228,6 +229,8 @@ impl Step<'_> {
         } else if has_next {
             // Somebody may wait for the next one of its message group.
             self.stored.push((ids.1, queue_id));
+        } else {
+            self.wake_after_split(state, ids.1, (queue_id, offset));
         }
     }
 }

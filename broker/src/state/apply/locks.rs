@@ -12,7 +12,7 @@ use super::keys;
 use super::table;
 
 impl Step<'_> {
-    /// Gives a client each queue that nobody else has, or takes them back.
+    /// Gives a client each queue that nobody else has and that waits for no other queue, or takes them back.
     pub(super) fn lock_queues(&mut self, state: &mut State, command: &wire::LockQueues) -> Outcome {
         if !state.groups.contains_key(&command.group_id) {
             return Err(Rejection::GroupNotFound);
@@ -36,6 +36,11 @@ impl Step<'_> {
         let is_free = known.is_none_or(|known| known.until_ms <= self.time_ms);
         // What was never locked needs no record that it is free.
         if !own && (!is_free || command.duration_ms == 0) {
+            return false;
+        }
+        let consumption = state.consumptions.get(&ids);
+        let topic = state.topics.get(&topic_id);
+        if !own && topic.is_some_and(|it| it.waits_for_parent(consumption, queue_id)) {
             return false;
         }
         let lock = wire::LockRecord {

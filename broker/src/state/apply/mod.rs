@@ -263,6 +263,7 @@ impl Step<'_> {
             Command::DeleteUser(command) => self.delete_user(state, command.name),
             Command::Drain(command) => Ok(self.drain(state, &command)),
             Command::NoteRemote(command) => Ok(self.note_remote(&command)),
+            Command::SplitQueues(command) => self.split_queues(state, command),
             Command::At(..) => panic!("a command has times twice"),
         }
     }
@@ -307,7 +308,8 @@ impl Step<'_> {
         };
         let waiting =
             |queue_id, timer| Sent { queue_id, offset: NO_OFFSET, repeated: false, timer };
-        let queue_id = message.queue_id;
+        let topic = state.topics.get(&topic_id).ok_or(Rejection::TopicNotFound)?;
+        let queue_id = topics::queue_after_splits(&topic.record, &message);
         let sent = match message.release {
             Release::At(due_ms) if due_ms > self.time_ms => {
                 let timer = self.delay(state, topic_id, due_ms, entry, &message);

@@ -68,6 +68,8 @@ impl Step<'_> {
         }
         if state::is_lite(queue_id) {
             self.lite.push((ids.1, queue_id));
+        } else {
+            self.wake_after_split(state, ids.1, (queue_id, before));
         }
     }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use prost::Message;
+use raftmq_proto::names::COPY_OF;
 use raftmq_proto::names::DEAD_LETTER_PREFIX;
 use raftmq_proto::raftmq as wire;
 
@@ -15,9 +16,25 @@ use super::keys;
 use super::retention::DELETED_SINGLY_MAX;
 use super::table;
 use crate::state::Queue;
+use crate::state::Splits;
+use crate::state::command::NewMessage;
 
 /// Cursors of groups that one command adds with new queues: limits how long one entry blocks others.
 const CURSORS_ADDED_MAX: usize = 500;
+
+/// The queue for a message. The leader may have chosen one before a split that came first in the log.
+pub(super) fn queue_after_splits(topic: &wire::TopicRecord, message: &NewMessage) -> u32 {
+    if topic.split_offsets.is_empty() || message.message_group_hash == 0 {
+        return message.queue_id;
+    }
+    let queue_id = Splits::of(topic).queue(message.message_group_hash);
+    // A mirror copies messages and offsets queue by queue.
+    let is_copy = || {
+        let record = wire::Message::decode(message.record.clone());
+        !topic.compacted && record.is_ok_and(|it| it.properties.contains_key(COPY_OF))
+    };
+    if queue_id == message.queue_id || is_copy() { message.queue_id } else { queue_id }
+}
 
 impl Step<'_> {
     pub(super) fn create_topic(
@@ -73,6 +90,38 @@ impl Step<'_> {
         self.batch.put(&keys::key(table::TOPIC, &[record.id]), &record.encode_to_vec());
         self.note_metadata(state);
         Ok(CommandReply::Topic(record))
+    }
+
+    /// Adds queues that take message groups from the older ones.
+    pub(super) fn split_queues(
+        &mut self,
+        state: &mut State,
+        command: wire::SplitQueues,
+    ) -> Outcome {
+        self.add_queues(state, command.topic_id, command.queue_count);
+        let topic = state.topics.get_mut(&command.topic_id).ok_or(Rejection::TopicNotFound)?;
+        let splits = Splits::of(&topic.record);
+        let added = splits.queue_count()..topic.record.queue_count;
+        let parents = added.filter_map(|queue_id| splits.parent(queue_id));
+        let offsets = Vec::from_iter(parents.map(|parent| topic.queues[parent as usize].max));
+        Arc::make_mut(&mut topic.record).split_offsets.extend(offsets);
+        let record = wire::TopicRecord::clone(&topic.record);
+        self.batch.put(&keys::key(table::TOPIC, &[record.id]), &record.encode_to_vec());
+        self.note_metadata(state);
+        Ok(CommandReply::Topic(record))
+    }
+
+    /// Wakes receives if a new queue waited for the message at this offset, which a consumer group has now passed.
+    pub(super) fn wake_after_split(
+        &mut self,
+        state: &State,
+        topic_id: u32,
+        (queue_id, offset): (u32, u64),
+    ) {
+        let topic = state.topics.get(&topic_id);
+        if topic.is_some_and(|it| Splits::of(&it.record).is_awaited(queue_id, offset)) {
+            self.stored.push((topic_id, queue_id));
+        }
     }
 
     /// Adds queues until there are `count`, or some of them when that takes many cursors. Message groups stay

@@ -221,7 +221,8 @@ impl Model {
             Command::NoteBackup(_)
             | Command::PutUser(_)
             | Command::DeleteUser(_)
-            | Command::NoteRemote(_) => unreachable!("they change no message"),
+            | Command::NoteRemote(_)
+            | Command::SplitQueues(_) => unreachable!("they change no message"),
             Command::Drain(_) | Command::At(..) => unreachable!("there is one broker group"),
             Command::Carry(carry) => {
                 for carried in carry.records {

@@ -31,7 +31,7 @@ const OWN_TOPIC_BEGINNINGS: [&str; 3] = ["RMQ_SYS_", "rmq_sys_", names::RETRY_PR
 pub const MIRROR_PREFIX: &str = "RAFTMQ_MIRROR_";
 /// Attribute of a topic of RaftMQ whose type RocketMQ's tools do not know.
 const TYPE: &str = "raftmq.type";
-/// Attribute of a topic of RaftMQ that got more queues: how many it had before. Only those take message groups.
+/// Attribute of a topic of RaftMQ that got more queues: how many it had before. That decides the queue of each message group.
 const MESSAGE_GROUP_QUEUE_COUNT: &str = "raftmq.messageGroupQueueCount";
 const OWN_GROUP_BEGINNINGS: [&str; 9] = [
     MIRROR_PREFIX,
@@ -274,7 +274,7 @@ async fn create_topic(
 }
 
 /// How many queues a group of RaftMQ's nodes makes for a topic that needs `count`. It has several broker names, and can
-/// divide any number among them. A topic of type FIFO is in one group only, and cannot get more queues later.
+/// divide any number among them. A topic of type FIFO is in one group only.
 fn queues_of_broker_group(count: usize, brokers: usize, is_fifo: bool) -> usize {
     let names = BROKER_NAMES as usize;
     (count * names).div_ceil(if is_fifo { names } else { brokers.max(1) })
