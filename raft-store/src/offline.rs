@@ -93,7 +93,13 @@ impl Survivor {
         })?;
         if identity.is_some_and(|it| !it.is_member) {
             let what = "its group had not taken this node in yet: it may lack entries".to_owned();
-            damages.push(Damage { path: log.clone(), offset: 0, rest_bytes: 0, what });
+            damages.push(Damage {
+                path: log.clone(),
+                offset: 0,
+                rest_bytes: 0,
+                entries: 0..0,
+                what,
+            });
         }
         let snapshots = SnapshotDirectory::open(directory.join("snapshots"))?;
         if membership.is_none() {
@@ -104,7 +110,13 @@ impl Survivor {
         if first_index > Some(0) && !matches!(snapshots.readable(), Ok(Some(_))) {
             let path = directory.join("snapshots");
             let what = "no snapshot can be read: if the tables in `state` are lost, too, copy one from another node";
-            damages.push(Damage { path, offset: 0, rest_bytes: 0, what: what.to_owned() });
+            damages.push(Damage {
+                path,
+                offset: 0,
+                rest_bytes: 0,
+                entries: 0..0,
+                what: what.to_owned(),
+            });
         }
         let nodes = membership.unwrap_or_default().nodes;
         let own = nodes.iter().find(|node| match identity {

@@ -10,4 +10,5 @@ mod diagnosis;
 mod fake;
 mod groups;
 mod members;
+mod recover;
 mod security;

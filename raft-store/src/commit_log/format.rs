@@ -384,6 +384,26 @@ pub(super) fn later_frame_follows(bytes: &Bytes, expected_index: u64) -> bool {
     false
 }
 
+/// The index of the last intact frame after the damaged one that begins `bytes`, and should have been the frame of
+/// `expected_index`. Does not believe the length of the damaged one.
+pub(super) fn last_intact_index(bytes: &Bytes, expected_index: u64) -> Option<u64> {
+    let (mut at, mut last) = (1, None);
+    while at + FRAME_HEADER_BYTES <= bytes.len() {
+        let (_, index) = frame_position(&bytes[at..]);
+        // Every entry in between takes at least a header.
+        let is_later = index > last.unwrap_or(expected_index)
+            && index - expected_index <= (at / FRAME_HEADER_BYTES) as u64;
+        match frame_length(&bytes[at..]) {
+            Ok(length) if is_later && is_intact(&bytes.slice(at..)) => {
+                last = Some(index);
+                at += length;
+            }
+            _ => at += 1,
+        }
+    }
+    last
+}
+
 /// Whether a page of the frame that begins `bytes`, at `offset` of its file, is empty.
 ///
 /// The pages of one flush reach the disk in any order, and a power cut leaves zeros in place of those that did not, with

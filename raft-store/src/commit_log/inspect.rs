@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 use std::path::PathBuf;
 
@@ -23,6 +24,7 @@ use super::meta::Meta;
 use super::recovery;
 use super::segment;
 use raftmq_env::fs::File;
+use raftmq_env::fs::FileExt;
 
 /// What nobody can tell without the file that has the vote.
 const META_LOST: &str = "missing or damaged. It tells where the log ends: without it, the newest messages may be lost, too";
@@ -55,6 +57,8 @@ pub struct Damage {
     pub offset: u64,
     /// Bytes from there to the end.
     pub rest_bytes: u64,
+    /// The entries from there to the end of the segment, also intact ones. Empty if nothing tells that there are any.
+    pub entries: Range<u64>,
     /// What was found there.
     pub what: String,
 }
@@ -105,16 +109,28 @@ pub fn inspect(directory: &Path, mut visit: impl FnMut(Inspected)) -> io::Result
         let next = paths.get(number + 1);
         // After the last entry comes the footer, which is made again when it is damaged.
         let damage = damage.filter(|_| next.is_none_or(|(next, _)| *next != next_index));
+        let damage = damage.map(|damage| {
+            let end = next.map(|(next, _)| *next).or_else(|| end_after(&damage, next_index));
+            Damage { entries: next_index..end.unwrap_or(next_index), ..damage }
+        });
         let missing = next.filter(|(next, _)| *next != next_index);
         let missing = missing.map(|(next, _)| Damage {
             path: path.clone(),
             offset: 0,
             rest_bytes: 0,
+            entries: next_index..*next,
             what: format!("entries {next_index} to {} are missing", next - 1),
         });
         damages.extend(damage.or(missing));
     }
     Ok(damages)
+}
+
+/// The index after the last intact entry that follows `damage`, which is in the entry at `index`.
+fn end_after(damage: &Damage, index: u64) -> Option<u64> {
+    let mut rest = vec![0; damage.rest_bytes as usize];
+    File::open(&damage.path).ok()?.read_exact_at(&mut rest, damage.offset).ok()?;
+    Some(format::last_intact_index(&rest.into(), index)? + 1)
 }
 
 /// What the log should have: the file with the vote, and the segments that it names.
@@ -123,8 +139,12 @@ fn missing_files(
     first: Option<&(u64, PathBuf)>,
     last: Option<&(u64, PathBuf)>,
 ) -> io::Result<Vec<Damage>> {
-    let damage = |path, what| Damage { path, offset: 0, rest_bytes: 0, what };
-    let gone = |path: PathBuf| damage(path, "the file is missing".to_owned());
+    let damage = |path, what| Damage { path, offset: 0, rest_bytes: 0, entries: 0..0, what };
+    let gone = |index: u64| Damage {
+        // Nothing tells where the newest one ended.
+        entries: index..first.map_or(index, |(first, _)| index.max(*first)),
+        ..damage(directory.join(segment::file_name(index)), "the file is missing".to_owned())
+    };
     let path = directory.join(super::meta::FILE_NAME);
     let segments = match Meta::load(directory) {
         Ok(Some(meta)) => meta.segments,
@@ -136,7 +156,7 @@ fn missing_files(
     let oldest = (first.is_none_or(|(first, _)| *first > oldest)).then_some(oldest);
     let newest = (last.is_none_or(|(last, _)| *last < newest)).then_some(newest);
     let files: BTreeSet<u64> = oldest.into_iter().chain(newest).collect();
-    Ok(files.into_iter().map(|first| gone(directory.join(segment::file_name(first)))).collect())
+    Ok(files.into_iter().map(gone).collect())
 }
 
 /// The disk's error, or one for a file of another version.
@@ -156,7 +176,7 @@ fn check_header(path: &Path, own: Option<SegmentHeader>) -> io::Result<Option<Da
         }
         (Ok(Ok(header)), Some(own)) if !header.has_owner_of(&own) => {
             let what = FrameError::Foreign.to_string();
-            Ok(Some(Damage { path, offset: 0, rest_bytes: 0, what }))
+            Ok(Some(Damage { path, offset: 0, rest_bytes: 0, entries: 0..0, what }))
         }
         _ => Ok(None),
     }
@@ -179,7 +199,13 @@ fn segment_frames(path: &Path, visit: &mut impl FnMut(Inspected)) -> io::Result<
             // Also what the disk cannot read: the rest may be all that is left of a group.
             Err(error) => {
                 let (path, what) = (path.to_owned(), error.to_string());
-                return Ok(Some(Damage { path, offset, rest_bytes: length - offset, what }));
+                return Ok(Some(Damage {
+                    path,
+                    offset,
+                    rest_bytes: length - offset,
+                    entries: 0..0,
+                    what,
+                }));
             }
         };
         visit(Inspected {

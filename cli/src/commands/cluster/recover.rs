@@ -37,6 +37,10 @@ pub struct RecoverArgs {
     /// The id of the old broker group, as this command shows it without --execute
     #[arg(long = "group-id", value_name = "ID")]
     broker_group_id: Option<String>,
+
+    /// Use a node whose data is damaged, and give up what this command shows under DAMAGE
+    #[arg(long, requires = "execute")]
+    accept_damage: bool,
 }
 
 #[derive(Serialize)]
@@ -56,6 +60,8 @@ struct NodeView {
     first_index: u64,
     last_index: u64,
     last_term: u64,
+    /// Entries before the last one that cannot be read.
+    gap_entries: u64,
     /// When its last command was written: what was acknowledged later may be missing.
     last_written: String,
     /// Where its log cannot be read.
@@ -85,8 +91,19 @@ pub async fn run(args: RecoverArgs, output: OutputArgs) -> Result<(), Failure> {
         }
         let best = survivors.remove(0);
         check_that_nobody_runs(&best, &survivors).await?;
+        let damage = view.nodes[0].damages.join("; ");
+        if !damage.is_empty() && !args.accept_damage {
+            let text = format!("the data of node {} is damaged: {damage}", best.node_id);
+            return Err(Failure::failed(text).hint(
+                "another node or a backup may have more. To give up what is named here, add --accept-damage",
+            ));
+        }
+        let accepted = match damage.is_empty() {
+            true => damage,
+            false => format!(", with this damage: {damage}"),
+        };
         let origin = format!(
-            "made by `raftmq cluster recover` at {} from node {} of group {}, whose last entry is {} of term {}\n",
+            "made by `raftmq cluster recover` at {} from node {} of group {}, whose last entry is {} of term {}{accepted}\n",
             output::time(SystemTime::now()),
             best.node_id,
             view.broker_group_id,
@@ -129,21 +146,25 @@ async fn check_that_nobody_runs(best: &Survivor, others: &[Survivor]) -> Result<
 }
 
 impl NodeView {
-    /// The lowest is that of the node with most; of two with the same last entry, that of the one with less damage.
+    /// The lowest is that of the node with the most that can be read; of two with as much, that of the one with less damage.
+    /// The term comes first: the last entries of an earlier one may never have been acknowledged.
     fn rank(&self) -> (Reverse<(u64, u64)>, usize) {
-        (Reverse((self.last_term, self.last_index)), self.damages.len())
+        let usable = self.last_index.saturating_sub(self.gap_entries);
+        (Reverse((self.last_term, usable)), self.damages.len())
     }
 }
 
 impl From<&Survivor> for NodeView {
     fn from(survivor: &Survivor) -> Self {
         let damages = survivor.damages.iter();
+        let gaps = damages.clone().filter(|damage| damage.entries.start < survivor.last.index);
         Self {
             data_dir: survivor.directory.display().to_string(),
             node_id: survivor.node_id,
             first_index: survivor.first_index,
             last_index: survivor.last.index,
             last_term: survivor.last.term,
+            gap_entries: gaps.map(entry_count).sum(),
             last_written: match command::entry_time_ms(&survivor.last_commands) {
                 Some(time_ms) => output::time_ms(time_ms),
                 None => String::new(),
@@ -153,32 +174,52 @@ impl From<&Survivor> for NodeView {
     }
 }
 
+fn entry_count(damage: &Damage) -> u64 {
+    damage.entries.end.saturating_sub(damage.entries.start)
+}
+
 fn damage_text(damage: &Damage) -> String {
-    let rest = match damage.rest_bytes {
+    let Damage { path, offset, rest_bytes, entries, what } = damage;
+    let bytes = match rest_bytes {
         0 => String::new(),
-        bytes => format!(", and up to {bytes} bytes from there to the end of the file are lost"),
+        _ => format!(
+            ", and up to {rest_bytes} bytes from offset {offset} to the end of the file are lost"
+        ),
     };
-    format!("{}: {}{rest}", damage.path.display(), damage.what)
+    let entries = match entry_count(damage) {
+        0 => String::new(),
+        count => format!(" ({count} entries, {} to {})", entries.start, entries.end - 1),
+    };
+    format!("{}: {what}{bytes}{entries}", path.display())
 }
 
 fn text(view: &View) -> String {
-    let mut table =
-        Table::new([">NODE", ">FIRST", ">LAST", ">TERM", "LAST WRITTEN", "DATA", "DAMAGE"]);
+    let mut table = Table::new([
+        ">NODE",
+        ">FIRST",
+        ">LAST",
+        ">TERM",
+        ">GAPS",
+        "LAST WRITTEN",
+        "DATA",
+        "DAMAGE",
+    ]);
     for node in &view.nodes {
         table.row([
             node.node_id.to_string(),
             node.first_index.to_string(),
             node.last_index.to_string(),
             node.last_term.to_string(),
+            node.gap_entries.to_string(),
             node.last_written.clone(),
             node.data_dir.clone(),
             node.damages.join("; "),
         ]);
     }
     let Some(best) = view.nodes.first() else { return String::new() };
-    let more = match best.damages.is_empty() {
-        true => "",
-        false => " DAMAGE says what else may be.",
+    let (more, accept) = match best.damages.is_empty() {
+        true => ("", ""),
+        false => (" DAMAGE says what else may be.", " --accept-damage"),
     };
     let next = match view.executed {
         true => format!(
@@ -188,7 +229,7 @@ fn text(view: &View) -> String {
         ),
         false => format!(
             "Node {} has the most. What the broker group acknowledged after {} may be missing there.{more} If no \
-             majority can ever start again, make a new broker group of it:\n  raftmq cluster recover --data-dir {} --execute --group-id {}",
+             majority can ever start again, make a new broker group of it:\n  raftmq cluster recover --data-dir {} --execute --group-id {}{accept}",
             best.node_id,
             best.last_written,
             names::quoted(&best.data_dir),
@@ -204,31 +245,37 @@ mod tests {
 
     #[test]
     fn damage_says_how_much_is_lost_with_it() {
-        let told = |rest_bytes| {
-            damage_text(&Damage { path: "a".into(), offset: 9, rest_bytes, what: "bad".into() })
+        let told = |rest_bytes, entries| {
+            let (path, what) = ("a".into(), "bad".into());
+            damage_text(&Damage { path, offset: 9, rest_bytes, entries, what })
         };
-        assert_eq!(told(0), "a: bad");
-        assert!(told(700).contains("700 bytes"), "{}", told(700));
+        assert_eq!(told(0, 0..0), "a: bad");
+        let told = told(700, 4..7);
+        assert!(told.contains("700 bytes from offset 9"), "{told}");
+        assert!(told.contains("3 entries, 4 to 6"), "{told}");
     }
 
     #[test]
-    fn of_two_nodes_with_the_same_last_entry_the_one_without_damage_is_chosen() {
+    fn the_node_with_the_most_that_can_be_read_is_chosen() {
         let node = |last_term, last_index, damages: &[&str]| NodeView {
             data_dir: String::new(),
             node_id: 1,
             first_index: 0,
             last_index,
             last_term,
+            gap_entries: 2 * damages.len() as u64,
             last_written: String::new(),
             damages: damages.iter().map(|it| (*it).to_owned()).collect(),
         };
         let lacks = ["entries 3 to 4 are missing"];
-        assert!(node(2, 5, &[]).rank() < node(2, 5, &lacks).rank());
-        assert!(node(2, 6, &lacks).rank() < node(2, 5, &[]).rank());
+        assert!(node(2, 5, &[]).rank() < node(2, 6, &lacks).rank());
+        assert!(node(2, 5, &[]).rank() < node(2, 7, &lacks).rank());
+        assert!(node(2, 8, &lacks).rank() < node(2, 5, &[]).rank());
         assert!(node(3, 4, &[]).rank() < node(2, 5, &[]).rank());
         let view =
             |node| View { broker_group_id: String::new(), nodes: vec![node], executed: false };
         assert!(text(&view(node(2, 5, &lacks))).contains("DAMAGE says"));
+        assert!(text(&view(node(2, 5, &lacks))).contains("--accept-damage"));
         assert!(!text(&view(node(2, 5, &[]))).contains("DAMAGE says"));
     }
 }
