@@ -38,6 +38,9 @@ Examples:
 
 To switch over, move the clients: docs/mirror.md.";
 
+/// What the command says at its start. docs/mirror.md has the same list.
+const NOT_COPIED: &str = "compacted topics, lite topics, dead letters, users, policies, rate limits, retention and backoff";
+
 /// Time between two looks for new topics, queues and groups: as many reports, and not longer than this.
 const REPORTS_OF_A_LOOK: u32 = 12;
 const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(60);
@@ -113,6 +116,7 @@ impl Mirror {
     async fn run(&mut self, interval: Duration, output: OutputArgs) -> Result<(), Failure> {
         self.clusters[0].check_differs(&self.clusters[1]).await?;
         self.look().await?;
+        self.report_left_out(output)?;
         let look_interval = interval.saturating_mul(REPORTS_OF_A_LOOK).min(LOOK_INTERVAL_MAX);
         let mut looked = Instant::now();
         loop {
@@ -152,6 +156,16 @@ impl Mirror {
         let groups = settings::groups_of_applications(one).await?;
         self.groups = groups.into_iter().map(|(name, _)| name).collect();
         Ok(())
+    }
+
+    /// Says what the other cluster will lack after a switch.
+    fn report_left_out(&self, output: OutputArgs) -> Result<(), Failure> {
+        let topics = self.topics.iter().filter(|(_, topic)| topic.refused.is_some());
+        let topics = Vec::from_iter(topics.map(|(name, _)| name.as_str()));
+        output.report(&json!({ "not_copied": NOT_COPIED, "topics_left_out": topics }), |_| {
+            let names = if topics.is_empty() { "none".to_owned() } else { topics.join(", ") };
+            format!("not copied: {NOT_COPIED}; topics left out: {names}")
+        })
     }
 
     async fn report(&self, output: OutputArgs) -> Result<(), Failure> {

@@ -609,13 +609,13 @@ fn a_message_is_found_with_its_history() {
 fn consumers_go_on_in_the_other_cluster_of_a_mirror_that_was_killed() {
     let dir = tempfile::tempdir().unwrap();
     let options = ["--auto-create-topics=false"];
-    let (_one, one) = start_dev(&dir.path().join("one"), &options);
+    let (mut first, one) = start_dev(&dir.path().join("one"), &options);
     let (_other, other) = start_dev(&dir.path().join("other"), &options);
     let addresses = [one, other].map(|port| format!("127.0.0.1:{port}"));
     let [(admin, client), (other_admin, other_client)] = [one, other].map(commands_of);
     let mirror = || {
         let [one, other] = &addresses;
-        let topics = ["orders", "chat", "urgent", "grown"];
+        let topics = ["orders", "chat", "prices", "urgent", "grown"];
         let arguments = [&["mirror", one, other, "--interval=200ms"][..], &topics].concat();
         Server::start(&mut command(&arguments))
     };
@@ -636,6 +636,7 @@ fn consumers_go_on_in_the_other_cluster_of_a_mirror_that_was_killed() {
 
     admin("topic create orders --queues 1").json();
     admin("topic create chat --type lite").json();
+    admin("topic create prices --type compacted").json();
     admin("topic create urgent --type priority").json();
     admin("topic create grown --type mixed --queues 1").json();
     admin("topic update grown --queues 3").json();
@@ -655,21 +656,31 @@ fn consumers_go_on_in_the_other_cluster_of_a_mirror_that_was_killed() {
     let broker = format!("127.0.0.1:{}", one + 100);
     let refused = raftmq(&["mirror", &broker, &addresses[1]]);
     assert!(refused.err().contains("is not a name server"), "{}", refused.err());
-    let killed = mirror();
+    let mut killed = mirror();
+    let told = killed.wait_for("not copied: ");
+    assert!(told.contains("topics left out: chat, prices, urgent"), "{told}");
+    let lag = |described: Output| {
+        let described: Value = serde_json::from_str(&described.out()).unwrap_or_default();
+        described["total"]["lag_count"].as_u64()
+    };
     wait_for(&|| bodies(&other_admin(peek).out()) == numbers(1..=6));
-    wait_for(&|| {
-        let described = other_admin("group describe readers").out();
-        let described: Value = serde_json::from_str(&described).unwrap_or_default();
-        described["total"]["lag_count"] == 4
-    });
+    wait_for(&|| lag(other_admin("group describe readers")) == Some(4));
     drop(killed);
 
-    client("message send orders 7").json();
+    // Otherwise the group would count as consuming there for two more minutes, and its offsets would not come back.
+    assert_eq!(first.terminate().code(), Some(0));
+    let mut again = command(&["dev", "--nodes", "1", "--port", &one.to_string()]);
+    again.arg("--data-dir").arg(dir.path().join("one")).args(options);
+    let mut first = Server::start(&mut again);
+    first.wait_for("RaftMQ is ready");
+
+    retry(|| client("message send orders 7")).json();
     let killed = mirror();
     wait_for(&|| bodies(&other_admin(peek).out()).len() >= 7);
     assert_eq!(bodies(&other_client(&format!("{receive} 5")).out()), numbers(3..=7));
 
-    // The way back. Nothing goes round in circles.
+    // The way back, for offsets and messages. Nothing goes round in circles.
+    wait_for(&|| lag(admin("group describe readers")) == Some(0));
     other_client("message send orders 8").json();
     wait_for(&|| bodies(&admin(peek).out()).len() >= 8);
     client("message send orders 9").json();
@@ -677,6 +688,7 @@ fn consumers_go_on_in_the_other_cluster_of_a_mirror_that_was_killed() {
     for admin in [&admin, &other_admin] {
         assert_eq!(bodies(&admin(peek).out()), numbers(1..=9));
     }
+    assert_eq!(bodies(&client(&format!("{receive} 2")).out()), numbers(8..=9));
 
     // Without the group that notes it, nobody knows what was copied. A topic that is deleted in one cluster gets everything.
     assert_eq!(other_client("message send orders x --count 33").code(), 0);
@@ -701,7 +713,7 @@ fn consumers_go_on_in_the_other_cluster_of_a_mirror_that_was_killed() {
     }
     assert_eq!(client("message send orders x --count 12").code(), 0);
     wait_for(&|| bodies(&other_admin(peek).out()).len() == 54);
-    for of_another_type in ["chat", "urgent"] {
+    for of_another_type in ["chat", "prices", "urgent"] {
         assert_eq!(other_admin(&format!("topic describe {of_another_type}")).code(), 3);
     }
 
