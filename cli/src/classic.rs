@@ -178,6 +178,13 @@ impl Cluster {
         Ok(names)
     }
 
+    /// All broker names, each with the address of its master.
+    pub async fn masters(&self) -> Result<Vec<(String, String)>, CallError> {
+        self.brokers().await?;
+        let masters = self.brokers.lock().clone();
+        Ok(masters.into_iter().collect())
+    }
+
     /// Names of the clusters that the name server knows.
     pub async fn names(&self) -> Result<Vec<String>, CallError> {
         Ok(self.clusters().await?.cluster_addr_table.into_keys().collect())

@@ -472,7 +472,7 @@ async fn look_as_operator() {
     }
 }
 
-fn provider() -> Arc<CryptoProvider> {
+pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
@@ -536,7 +536,7 @@ fn first_end(file: &[u8]) -> Option<i64> {
 }
 
 /// When a certificate ends, in seconds since 1970 (RFC 5280, section 4.1).
-fn read_expiry(certificate: BERReader<'_, '_>) -> ASN1Result<i64> {
+pub(crate) fn read_expiry(certificate: BERReader<'_, '_>) -> ASN1Result<i64> {
     certificate.read_sequence(|parts| {
         let ends = parts.next().read_sequence(|fields| {
             fields.read_optional(|it| {

@@ -6,6 +6,8 @@ use std::time::Instant;
 use raftmq_proto::raftmq::GroupRoute;
 use raftmq_proto::raftmq::ListRoutesRequest;
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
+use raftmq_proto::v2::QueryRouteRequest;
+use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use tonic::Response;
 
 use super::CallError;
@@ -42,6 +44,20 @@ pub async fn round_trip(address: &str) -> Result<Duration, CallError> {
         }
     }
     Ok(taken)
+}
+
+/// The time of a name server or broker, from the header `date` of an answer: `Fri, 01 Jan 2021 00:00:00 GMT`. Refusals have
+/// it, too, so nobody has to sign in.
+pub async fn date(address: &str) -> Option<String> {
+    let mut server = MessagingServiceClient::new(channel(address).ok()?);
+    let request = Identity::generate().request(QueryRouteRequest::default(), None);
+    let answer = tokio::time::timeout(REQUEST_TIMEOUT, server.query_route(request)).await.ok()?;
+    let headers = match &answer {
+        Ok(response) => response.metadata(),
+        Err(status) => status.metadata(),
+    };
+    let date = headers.get("date")?.to_str().ok()?;
+    Some(date.to_owned())
 }
 
 /// The broker groups that a name server knows, and the names of those from which it no longer hears. `None`: a broker

@@ -1,6 +1,7 @@
 //! `raftmq doctor`: looks at a cluster as a client does, and says what is wrong.
 
 mod judge;
+mod outside;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,7 +19,6 @@ use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::remoting::route::address_at;
 use raftmq_proto::route::BROKER_NAMES;
 use serde::Serialize;
-use tokio::net::TcpStream;
 
 use self::judge::Advertised;
 use self::judge::Endpoint;
@@ -27,19 +27,22 @@ use self::judge::Finding;
 use super::AdminArgs;
 use super::EndpointArgs;
 use super::cluster;
+use crate::classic;
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 use crate::quantity::now_ms;
 
-/// Longest wait for a connection.
-const CONNECT_LIMIT: Duration = Duration::from_secs(3);
+/// Longest wait for a connection and its first answer.
+const ANSWER_LIMIT: Duration = Duration::from_secs(3);
 
 const AFTER_HELP: &str = "\
 Examples:
   raftmq doctor                       on the machine of `raftmq dev`
   raftmq doctor --endpoint namesrv-1:8081,namesrv-2:8081 --admin broker-1:8083,broker-2:8083
+  raftmq doctor --endpoint broker-1:8081 --topic orders      without name server and admin port
 
-Run it where a client runs. Without an admin port it looks at addresses only.
+Run it where a client runs. Without an admin port it checks addresses, certificates and clocks,
+and says what it could not check.
 Exit code 1: something is wrong.";
 
 /// Check a cluster as clients on this machine see it, and say how to fix what is wrong.
@@ -49,6 +52,9 @@ Exit code 1: something is wrong.";
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct DoctorArgs {
+    /// Check the addresses in the route of this topic; needed only when no name server and no admin port answers
+    #[arg(long, value_name = "TOPIC")]
+    topic: Option<String>,
     #[command(flatten)]
     endpoint: EndpointArgs,
     #[command(flatten)]
@@ -64,18 +70,28 @@ struct Report {
     address_count: usize,
     /// Whose versions, clocks, settings and disks were compared.
     node_count: usize,
-    /// Why there are none, when there are none.
-    unasked: Option<String>,
+    unchecked: Vec<Unchecked>,
 }
 
+/// Something that could not be checked from here, and how to let it be.
+#[derive(Serialize)]
+struct Unchecked {
+    what: String,
+    how: String,
+}
+
+/// An address to which clients are sent: (broker, address, whether it is for clients of RocketMQ 4).
+type Target = (String, String, bool);
+
 pub async fn run(args: DoctorArgs) -> Result<(), Failure> {
-    let (figures, unasked) = gather(args.endpoint.endpoints(), &args.admin.admin()).await;
+    let (endpoints, admin) = (args.endpoint.endpoints(), args.admin.admin());
+    let (figures, unchecked) = Box::pin(gather(endpoints, args.topic.as_deref(), &admin)).await;
     let report = Report {
         findings: judge::judge(&figures),
         endpoint_count: figures.endpoints.len(),
         address_count: figures.advertised.len(),
         node_count: figures.broker_groups.iter().map(|it| it.members.len()).sum(),
-        unasked,
+        unchecked,
     };
     args.output.print(&report, text)?;
     match report.findings.is_empty() {
@@ -92,26 +108,27 @@ fn text(report: &Report) -> String {
     if text.is_empty() {
         text.push_str("found nothing wrong\n");
     }
-    let Report { endpoint_count, address_count, node_count, unasked, .. } = report;
+    let Report { endpoint_count, address_count, node_count, unchecked, .. } = report;
     text.push_str(&format!(
         "looked at {endpoint_count} endpoints, {address_count} addresses of brokers and {node_count} nodes\n"
     ));
-    if let Some(cause) = unasked {
-        text.push_str(&format!(
-            "could not compare versions, clocks, settings and disks of the nodes at --admin: {cause}\n"
-        ));
+    for Unchecked { what, how } in unchecked {
+        text.push_str(&format!("not checked: {what}\n  {how}\n"));
     }
     text
 }
 
-/// Also says why no node told about itself.
-async fn gather(endpoints: Vec<String>, admin: &Admin) -> (Figures, Option<String>) {
+async fn gather(
+    endpoints: Vec<String>,
+    topic: Option<&str>,
+    admin: &Admin,
+) -> (Figures, Vec<Unchecked>) {
     let asked_ms = now_ms();
     let nodes = async {
         // Nobody may answer: clients need not reach these ports, nor may every user look at nodes.
         match cluster::of_all(admin).await {
             Ok((broker_groups, _)) => (broker_groups, None, now_ms()),
-            Err(failure) => (Vec::new(), Some(failure.to_string()), now_ms()),
+            Err(failure) => (Vec::new(), Some(without_admin(&failure)), now_ms()),
         }
     };
     let begin = endpoints.into_iter().map(async |address| {
@@ -127,18 +144,57 @@ async fn gather(endpoints: Vec<String>, admin: &Admin) -> (Figures, Option<Strin
     let (endpoints, silent): (Vec<_>, Vec<_>) = endpoints.into_iter().unzip();
     let silent_broker_groups = silent.into_iter().flatten().collect();
     let restart_problems = restart_problems(admin, &broker_groups).await;
-    let advertised = advertised(&endpoints, &broker_groups).into_iter().map(knock);
-    let advertised = join_all(advertised).await;
-    let figures = Figures {
+    let mut unchecked = Vec::from_iter(unasked);
+    let mut targets = advertised(&endpoints, &broker_groups);
+    // Otherwise a name server or an admin port has told all addresses.
+    if targets.is_empty() {
+        for broker in endpoints.iter().filter(|endpoint| matches!(endpoint.answer, Ok(None))) {
+            unchecked.extend(outside::add_routes(&broker.address, topic, &mut targets).await);
+        }
+    }
+    let advertised = join_all(targets.into_iter().map(knock)).await;
+    let mut figures = Figures {
         endpoints,
         silent_broker_groups,
         advertised,
         broker_groups,
         restart_problems,
+        shown: Vec::new(),
         asked_ms,
         answered_ms,
     };
-    (figures, unasked)
+    let (shown, asked_ms, answered_ms) = outside::look(&without_status(&figures)).await;
+    figures.shown = shown;
+    if figures.broker_groups.is_empty() {
+        (figures.asked_ms, figures.answered_ms) = (asked_ms, answered_ms);
+    }
+    (figures, unchecked)
+}
+
+fn without_admin(failure: &Failure) -> Unchecked {
+    // The next line is a hint for commands that cannot do without.
+    let text = failure.to_string();
+    let cause = text.lines().next().unwrap_or_default();
+    Unchecked {
+        what: format!("versions, settings, disks and replication of the nodes: {cause}"),
+        how: "name their admin ports with --admin, or run `raftmq doctor` on a broker's machine, too. With TLS it \
+              needs an operator's certificate, with users one who has Get on the cluster (docs/security.md)"
+            .to_owned(),
+    }
+}
+
+/// Where gRPC is answered by a server of which no admin port has told.
+fn without_status(figures: &Figures) -> BTreeSet<&str> {
+    let endpoints = figures.endpoints.iter().filter(|endpoint| endpoint.answer.is_ok());
+    let mut addresses = BTreeSet::from_iter(endpoints.map(|endpoint| endpoint.address.as_str()));
+    let brokers = figures.advertised.iter().filter(|it| it.silent.is_none() && !it.is_classic);
+    addresses.extend(brokers.map(|broker| broker.address.as_str()));
+    for broker_group in &figures.broker_groups {
+        for status in cluster::statuses(broker_group) {
+            addresses.remove(status.client_address.as_str());
+        }
+    }
+    addresses
 }
 
 /// Which nodes would not start again with their current configuration or certificates, and why.
@@ -156,11 +212,8 @@ async fn restart_problems(admin: &Admin, broker_groups: &[ClusterStatusResponse]
     join_all(problems).await.into_iter().flatten().collect()
 }
 
-/// Every address to which clients are sent: (broker, address, whether it is for clients of RocketMQ 4).
-fn advertised(
-    endpoints: &[Endpoint],
-    broker_groups: &[ClusterStatusResponse],
-) -> BTreeSet<(String, String, bool)> {
+/// Every address to which clients are sent.
+fn advertised(endpoints: &[Endpoint], broker_groups: &[ClusterStatusResponse]) -> BTreeSet<Target> {
     let routes = endpoints.iter().filter_map(|endpoint| endpoint.answer.as_ref().ok());
     let routed = routes.flatten().flatten().flat_map(|route| route.members.clone());
     let members = broker_groups.iter().flat_map(|it| &it.members);
@@ -185,15 +238,24 @@ fn advertised(
 }
 
 /// Whether somebody answers there.
-async fn knock((broker, address, is_classic): (String, String, bool)) -> Advertised {
+async fn knock((broker, address, is_classic): Target) -> Advertised {
     let answer = match is_classic {
-        true => match tokio::time::timeout(CONNECT_LIMIT, TcpStream::connect(&address)).await {
-            Ok(connected) => connected.map(drop).map_err(|error| error.to_string()),
-            Err(_) => Err(format!("no answer within {CONNECT_LIMIT:?}")),
-        },
+        true => Box::pin(knock_classic(&address)).await,
         false => probe::round_trip(&address).await.map(drop).map_err(cause),
     };
     Advertised { broker, address, is_classic, silent: answer.err() }
+}
+
+/// A connection alone says little: the kernel accepts it for a process that hangs.
+async fn knock_classic(address: &str) -> Result<(), String> {
+    let server = classic::Cluster::new(address.to_owned());
+    // Every user may ask for the route of this topic.
+    match tokio::time::timeout(ANSWER_LIMIT, server.queues("TBW102")).await {
+        Ok(Err(classic::CallError::Broken { source, .. })) => Err(source.to_string()),
+        // A refusal is an answer.
+        Ok(_) => Ok(()),
+        Err(_) => Err(format!("no answer within {ANSWER_LIMIT:?}")),
+    }
 }
 
 /// Without the address, which stands beside it.
@@ -211,8 +273,8 @@ mod tests {
     #[test]
     fn it_says_when_nothing_is_wrong() {
         let (endpoint_count, address_count, node_count) = (1, 4, 1);
-        let findings = Vec::new();
-        let report = Report { findings, endpoint_count, address_count, node_count, unasked: None };
+        let (findings, unchecked) = (Vec::new(), Vec::new());
+        let report = Report { findings, endpoint_count, address_count, node_count, unchecked };
         assert!(text(&report).starts_with("found nothing wrong\n"));
     }
 }

@@ -35,7 +35,9 @@ pub struct Figures {
     pub broker_groups: Vec<ClusterStatusResponse>,
     /// Which nodes would not start again, and why.
     pub restart_problems: Vec<String>,
-    /// When they were asked and had answered, by the clock of this machine, in milliseconds since 1970.
+    /// What servers show to clients, where no admin port has told of them.
+    pub shown: Vec<Shown>,
+    /// When the clocks were asked and had answered, by the clock of this machine, in milliseconds since 1970.
     pub asked_ms: u64,
     pub answered_ms: u64,
 }
@@ -57,6 +59,16 @@ pub struct Advertised {
     pub is_classic: bool,
     /// Why nobody answers there; `None`: somebody does.
     pub silent: Option<String>,
+}
+
+/// What anybody learns at a port for clients.
+#[derive(Debug)]
+pub struct Shown {
+    pub address: String,
+    /// `None`: it does not speak TLS.
+    pub certificate_ends_ms: Option<u64>,
+    /// Up to half a second off.
+    pub clock_ms: Option<u64>,
 }
 
 /// Something that is wrong, and how to fix it.
@@ -83,6 +95,7 @@ pub fn judge(figures: &Figures) -> Vec<Finding> {
         findings.extend(disks(broker_group));
         findings.extend(certificates(broker_group, figures.answered_ms));
     }
+    findings.extend(shown_certificates(figures));
     findings.extend(versions_of_groups(&figures.broker_groups));
     let restarts = figures.restart_problems.iter();
     findings.extend(restarts.map(|wrong| finding(wrong, "correct that before the node restarts")));
@@ -141,6 +154,18 @@ fn differences(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
         let fix = "finish the upgrade, one node after the other, or take it back";
         findings.push(finding(wrong, fix));
     }
+    let levels: Vec<(u64, String)> = cluster::statuses(broker_group)
+        .map(|status| (status.node_id, status.feature_level.to_string()))
+        .collect();
+    let levels = by_value(levels.iter().map(|(node_id, level)| (*node_id, level.as_str())));
+    // Different versions explain it.
+    if let Some(levels) = levels.filter(|_| findings.is_empty()) {
+        findings.push(finding(
+            format!("feature_level is not the same at all nodes of {}: {levels}", broker_group.group),
+            "once you need no way back to the older version, remove feature_level from the configuration and \
+             restart that node (docs/upgrades.md)",
+        ));
+    }
     let keys: BTreeSet<&String> =
         cluster::statuses(broker_group).flat_map(|status| status.settings.keys()).collect();
     for key in keys {
@@ -191,23 +216,35 @@ fn by_value<'a>(values: impl Iterator<Item = (u64, &'a str)>) -> Option<String> 
     (nodes.len() > 1).then(|| texts.collect::<Vec<_>>().join("; "))
 }
 
+/// Whose clock showed what. Ports for clients tell it less exactly than admin ports, so they count only without these.
+fn readings(figures: &Figures) -> Vec<(String, u64)> {
+    if figures.broker_groups.is_empty() {
+        let of_server = |it: &Shown| Some((format!("the server at {}", it.address), it.clock_ms?));
+        return figures.shown.iter().filter_map(of_server).collect();
+    }
+    let mut readings = Vec::new();
+    for broker_group in &figures.broker_groups {
+        // An older version does not say.
+        for status in cluster::statuses(broker_group).filter(|status| status.clock_ms > 0) {
+            let name = format!("node {} of {}", status.node_id, broker_group.group);
+            readings.push((name, status.clock_ms));
+        }
+    }
+    readings
+}
+
 /// Each node read its clock between the question and the answer.
 fn clocks(figures: &Figures) -> Vec<Finding> {
     let (asked_ms, answered_ms) = (figures.asked_ms, figures.answered_ms);
-    let all = figures
-        .broker_groups
-        .iter()
-        .flat_map(|it| cluster::statuses(it).map(move |status| (&it.group, status)));
-    // An older version does not say.
-    let clocks: Vec<_> = all.filter(|(_, status)| status.clock_ms > 0).collect();
-    let ahead_ms = |status: &NodeStatusResponse| status.clock_ms.saturating_sub(answered_ms);
-    let behind_ms = |status: &NodeStatusResponse| asked_ms.saturating_sub(status.clock_ms);
+    let clocks = readings(figures);
+    let ahead_ms = |clock_ms: u64| clock_ms.saturating_sub(answered_ms);
+    let behind_ms = |clock_ms: u64| asked_ms.saturating_sub(clock_ms);
     let wrong = |ms: u64| ms > CLOCK_TOLERANCE_MS;
-    let first = clocks.first().map_or(0, |(_, status)| status.clock_ms);
+    let first = clocks.first().map_or(0, |(_, ms)| *ms);
     let tolerance_ms = CLOCK_TOLERANCE_MS + answered_ms.saturating_sub(asked_ms);
-    let agree = clocks.iter().all(|(_, status)| status.clock_ms.abs_diff(first) <= tolerance_ms);
+    let agree = clocks.iter().all(|(_, ms)| ms.abs_diff(first) <= tolerance_ms);
     if clocks.len() > 1 && agree {
-        let off_ms = clocks.iter().map(|(_, status)| ahead_ms(status).max(behind_ms(status))).min();
+        let off_ms = clocks.iter().map(|(_, ms)| ahead_ms(*ms).max(behind_ms(*ms))).min();
         let own = |ms| {
             finding(
                 format!(
@@ -219,17 +256,14 @@ fn clocks(figures: &Figures) -> Vec<Finding> {
         };
         return off_ms.filter(|ms| wrong(*ms)).map(own).into_iter().collect();
     }
-    let of_node = |(broker_group, status): &(&String, &NodeStatusResponse)| {
-        let off = match (ahead_ms(status), behind_ms(status)) {
+    let of_node = |(name, clock_ms): &(String, u64)| {
+        let off = match (ahead_ms(*clock_ms), behind_ms(*clock_ms)) {
             (ms, _) if wrong(ms) => format!("{} ahead of", output::duration_ms(ms)),
             (_, ms) if wrong(ms) => format!("{} behind", output::duration_ms(ms)),
             _ => return None,
         };
         Some(finding(
-            format!(
-                "the clock of node {} of {broker_group} is {off} that of this machine",
-                status.node_id
-            ),
+            format!("the clock of {name} is {off} that of this machine"),
             "synchronize the wrong one with NTP (`timedatectl`), and restart the node if it was off by minutes",
         ))
     };
@@ -274,6 +308,24 @@ fn certificates(broker_group: &ClusterStatusResponse, now_ms: u64) -> Vec<Findin
         })
     };
     cluster::statuses(broker_group).filter_map(of_node).collect()
+}
+
+fn shown_certificates(figures: &Figures) -> Vec<Finding> {
+    let of_server = |shown: &Shown| {
+        let ends_ms = shown.certificate_ends_ms?;
+        let ends = if ends_ms < figures.answered_ms { "ended" } else { "ends" };
+        (ends_ms < figures.answered_ms + RENEWAL_MS).then(|| {
+            finding(
+                format!(
+                    "the certificate of the server at {} {ends} at {}",
+                    shown.address,
+                    output::time_ms(ends_ms)
+                ),
+                "put a new one with its key in its place: the server uses it within a minute (docs/security.md)",
+            )
+        })
+    };
+    figures.shown.iter().filter_map(of_server).collect()
 }
 
 fn endpoints(figures: &Figures) -> Vec<Finding> {
@@ -396,7 +448,7 @@ fn addresses(figures: &Figures) -> Vec<Finding> {
             && !absent.contains(&**broker)
         {
             let (clients, key) = match is_classic {
-                true => ("clients of RocketMQ 4", "remoting_listen"),
+                true => ("clients of RocketMQ 4", "client_advertise and remoting_advertise_port"),
                 false => ("clients", "client_advertise"),
             };
             let fix = format!(
@@ -498,6 +550,7 @@ mod tests {
                 ..ClusterStatusResponse::default()
             }],
             restart_problems: Vec::new(),
+            shown: Vec::new(),
             asked_ms: NOW_MS,
             answered_ms: NOW_MS + 50,
         }
@@ -681,6 +734,30 @@ mod tests {
             wrong,
             ["retention_ms is not the same at all nodes of broker-a: 0 at node 1; 1000 at node 3"]
         );
+    }
+
+    #[test]
+    fn a_node_that_holds_the_feature_level_back_is_found() {
+        let wrong = after(|figures| status(figures, 3).feature_level = 1);
+        let told =
+            "feature_level is not the same at all nodes of broker-a: 0 at node 1, 2; 1 at node 3";
+        assert_eq!(wrong, [told]);
+    }
+
+    #[test]
+    fn ports_for_clients_tell_certificates_and_clocks() {
+        let wrong = after(|figures| {
+            let shown = |address: &str, days: u64, ahead_ms: u64| Shown {
+                address: address.to_owned(),
+                certificate_ends_ms: Some(NOW_MS + days * 86_400_000),
+                clock_ms: Some(NOW_MS + ahead_ms),
+            };
+            figures.broker_groups.clear();
+            figures.shown = vec![shown("ns:8081", 13, 0), shown("b:8081", 15, 60_050)];
+        });
+        assert_eq!(wrong.len(), 2, "{wrong:?}");
+        assert!(wrong[0].contains("server at ns:8081 ends at 2026-02-15"), "{wrong:?}");
+        assert!(wrong[1].contains("server at b:8081 is 60.0 s ahead"), "{wrong:?}");
     }
 
     #[test]

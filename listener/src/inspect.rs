@@ -1,0 +1,84 @@
+//! Reads the certificate that a server shows, without trusting it.
+//!
+//! Invariant: a connection that is made here carries nothing but the handshake, and never leaves this file.
+
+use std::io;
+use std::sync::Arc;
+
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls;
+use tokio_rustls::rustls::ClientConfig;
+use tokio_rustls::rustls::DigitallySignedStruct;
+use tokio_rustls::rustls::SignatureScheme;
+use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;
+use tokio_rustls::rustls::client::danger::ServerCertVerified;
+use tokio_rustls::rustls::client::danger::ServerCertVerifier;
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::pki_types::UnixTime;
+
+use crate::connect::tcp;
+use crate::tls::provider;
+use crate::tls::read_expiry;
+
+/// When the first certificate of the chain at `host:port` ends, in milliseconds since 1970. Needs no CA, and reads expired
+/// ones, too. The caller sets the time limit.
+///
+/// # Errors
+/// Nobody speaks TLS there.
+pub async fn certificate_end_at(address: &str) -> io::Result<u64> {
+    let config = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .map_err(io::Error::other)?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(AcceptAny))
+        .with_no_client_auth();
+    // A load balancer may choose the certificate by this name.
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    let host = host.trim_matches(['[', ']']).to_owned();
+    let name = ServerName::try_from(host).map_err(io::Error::other)?;
+    let connection = tcp(address.to_owned()).await?;
+    let stream = TlsConnector::from(Arc::new(config)).connect(name, connection).await?;
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    let ends = chain.iter().filter_map(|it| yasna::parse_der(it, read_expiry).ok()).min();
+    let ends = ends.ok_or_else(|| io::Error::other("the certificate cannot be read"))?;
+    Ok(u64::try_from(ends).unwrap_or(0) * 1000)
+}
+
+#[derive(Debug)]
+struct AcceptAny;
+
+impl ServerCertVerifier for AcceptAny {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        provider().signature_verification_algorithms.supported_schemes()
+    }
+}
