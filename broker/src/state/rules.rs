@@ -143,6 +143,23 @@ pub(crate) fn may(
     actions.iter().any(may)
 }
 
+/// Whether the policies of a user let it send to a topic. Its address is not known, so policies for certain networks count in
+/// its favor: those that allow apply, those that deny do not.
+pub fn may_send(user: &wire::User, topic: &str) -> bool {
+    let counted = user.policies.iter().filter(|it| !it.deny || it.source_ips.is_empty());
+    let policies = counted.map(|it| wire::Policy { source_ips: Vec::new(), ..it.clone() });
+    let user = wire::UserRecord {
+        is_super: user.is_super,
+        policies: policies.collect(),
+        ..wire::UserRecord::default()
+    };
+    let (action, resource) = match raftmq_proto::names::group_of_topic(topic) {
+        Some(group) => (Action::Sub, Resource::Group(group)),
+        None => (Action::Pub, Resource::Topic(topic)),
+    };
+    may(&user, &[action], resource, IpAddr::from([0_u8; 4]))
+}
+
 /// Whether a policy for `pattern` is one for `resource`.
 fn covers(pattern: &str, resource: &str) -> bool {
     match pattern.strip_suffix('*') {

@@ -19,10 +19,12 @@ use raftmq::client::probe;
 use raftmq_proto::raftmq::ClusterStatusResponse;
 use raftmq_proto::raftmq::DescribeGroupRequest;
 use raftmq_proto::raftmq::DescribeTopicRequest;
+use raftmq_proto::raftmq::ListUsersRequest;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use serde::Serialize;
 
 use self::not_writable::Described;
+use self::not_writable::Sender;
 use super::AdminArgs;
 use super::EndpointArgs;
 use super::cluster;
@@ -69,6 +71,9 @@ enum Verb {
     NotWritable {
         /// The topic
         topic: String,
+        /// Also check that this user may send to it; only super users may ask that
+        #[arg(long, value_name = "NAME")]
+        user: Option<String>,
     },
     /// Why sends take long
     Slow,
@@ -91,8 +96,15 @@ pub async fn run(args: WhyArgs) -> Result<(), Failure> {
             let silent = of_name_servers(&admin, args.endpoint.endpoints()).await;
             silent::judge(&silent, lag::judge(&of_group(&admin, group).await?))
         }
-        Verb::NotWritable { topic } => {
-            not_writable::judge(&of_topic(&admin, args.endpoint.endpoints(), topic).await?)
+        Verb::NotWritable { topic, user } => {
+            let mut figures = of_topic(&admin, args.endpoint.endpoints(), topic).await?;
+            if let Some(name) = user.filter(|_| figures.requires_auth()) {
+                let request = ListUsersRequest { this_node: false };
+                let users = admin.call(request, AdminClient::list_users).await?.users;
+                let user = users.into_iter().find(|user| user.name == name);
+                figures.sender = Some(Sender { name, user });
+            }
+            not_writable::judge(&figures)
         }
         Verb::Slow => {
             let silent = of_name_servers(&admin, args.endpoint.endpoints()).await;
@@ -202,6 +214,7 @@ async fn of_topic(
         apart: begin.elapsed(),
         routes,
         topic: name,
+        sender: None,
     })
 }
 

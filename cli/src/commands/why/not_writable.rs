@@ -7,6 +7,7 @@ use raftmq::client::CallError;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::ClusterStatusResponse;
 use raftmq_proto::raftmq::DescribeTopicResponse;
+use raftmq_proto::raftmq::User;
 use raftmq_proto::route::is_ordered;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::MessageType;
@@ -25,6 +26,24 @@ pub struct Figures {
     pub apart: Duration,
     /// Whether clients that connect to an address get a route to the topic.
     pub routes: Vec<(String, Result<(), CallError>)>,
+    /// `None`: no user was named, or none is needed.
+    pub sender: Option<Sender>,
+}
+
+impl Figures {
+    /// Whether there is a leader, and it lets only users send.
+    pub fn requires_auth(&self) -> bool {
+        let leader = cluster::leader(&self.broker_group);
+        leader.and_then(|it| it.settings.get("require_auth")).is_some_and(|it| it == "true")
+    }
+}
+
+/// The user as whom producers sign in.
+#[derive(Debug)]
+pub struct Sender {
+    pub name: String,
+    /// `None`: there is no such user.
+    pub user: Option<User>,
 }
 
 /// What the leader says of a topic.
@@ -76,7 +95,30 @@ pub fn judge(figures: &Figures) -> Cause {
         None => "no node leads".to_owned(),
     };
     let told = [leader, format!("{rate:.0} messages a second are stored")];
-    Cause { cause, next, figures: told.into_iter().chain(routes).collect() }
+    let access = figures.requires_auth().then(|| match &figures.sender {
+        Some(Sender { name, .. }) => {
+            format!("not checked: the secret key of {name}, and the networks in its policies")
+        }
+        None => "not checked: whether producers may send; name their user with --user".to_owned(),
+    });
+    Cause { cause, next, figures: told.into_iter().chain(routes).chain(access).collect() }
+}
+
+/// What keeps a user from sending to a topic, and the command to type next.
+fn denied(sender: &Sender, topic: &str) -> Option<(String, String)> {
+    let (name, word) = (&sender.name, names::quoted(&sender.name));
+    match &sender.user {
+        None => Some((format!("user {name} does not exist"), "raftmq user list".to_owned())),
+        Some(user) if user.disabled => Some((
+            format!("user {name} is disabled"),
+            format!("raftmq user update {word} --disabled false"),
+        )),
+        Some(user) if raftmq_broker::may_send(user, topic) => None,
+        Some(_) => Some((
+            format!("user {name} may not send to {topic}: no policy allows it, or one denies it"),
+            format!("raftmq policy list {word}"),
+        )),
+    }
 }
 
 fn find(figures: &Figures, rate: f64) -> (String, String) {
@@ -103,6 +145,9 @@ fn find(figures: &Figures, rate: f64) -> (String, String) {
     };
     if !described.refused.is_empty() {
         return (format!("no message is taken: {}", described.refused), status);
+    }
+    if let Some(found) = figures.sender.as_ref().and_then(|sender| denied(sender, name)) {
+        return found;
     }
     let refused = figures.routes.iter().find_map(|(endpoint, route)| match route {
         // That is about whoever asks, not about other clients.
@@ -170,6 +215,7 @@ fn unanswered(figures: &Figures) -> Option<String> {
 mod tests {
     use raftmq_proto::raftmq::MemberStatus;
     use raftmq_proto::raftmq::NodeStatusResponse;
+    use raftmq_proto::raftmq::Policy;
     use raftmq_proto::raftmq::QueueRange;
     use raftmq_proto::raftmq::Topic;
 
@@ -199,6 +245,7 @@ mod tests {
             after: Described::Topic(described(560)),
             apart: Duration::from_secs(2),
             routes: vec![("ns:8081".to_owned(), Ok(()))],
+            sender: None,
         }
     }
 
@@ -245,6 +292,28 @@ mod tests {
             after(|it| it.routes[0].1 = Err(no_route(Code::Unauthorized))),
             "raftmq topic describe orders"
         );
+    }
+
+    #[test]
+    fn a_user_that_may_not_send_is_the_cause() {
+        let next = |user: Option<User>| {
+            after(|it| it.sender = Some(Sender { name: "shop".to_owned(), user: user.clone() }))
+        };
+        let policy = |deny: bool, networks: &[&str]| Policy {
+            resource: "Topic:ord*".to_owned(),
+            actions: vec!["Pub".to_owned()],
+            source_ips: networks.iter().map(|it| (*it).to_owned()).collect(),
+            deny,
+        };
+        let with = |policies: Vec<Policy>| next(Some(User { policies, ..User::default() }));
+        assert_eq!(next(None), "raftmq user list");
+        let disabled = User { disabled: true, ..User::default() };
+        assert_eq!(next(Some(disabled)), "raftmq user update shop --disabled false");
+        assert_eq!(with(Vec::new()), "raftmq policy list shop");
+        assert_eq!(with(vec![policy(false, &[]), policy(true, &[])]), "raftmq policy list shop");
+        // It depends on where the producer runs.
+        let by_network = vec![policy(false, &["10.0.0.0/8"]), policy(true, &["10.1.0.0/16"])];
+        assert_eq!(with(by_network), "raftmq topic describe orders");
     }
 
     #[test]
