@@ -27,6 +27,8 @@ pub struct Cluster {
     pub options: Vec<String>,
     /// For the environment of commands.
     pub variables: Vec<(&'static str, String)>,
+    /// For the environment of each node.
+    pub node_variables: Vec<(&'static str, String)>,
     pub nodes: Vec<Node>,
     pub dir: tempfile::TempDir,
 }
@@ -130,8 +132,9 @@ impl Cluster {
     /// Founders that are not started yet.
     pub fn new(count: u64) -> Self {
         let (name_server, dir) = (String::new(), tempfile::tempdir().unwrap());
-        let (options, variables) = (vec![], vec![]);
-        let mut cluster = Self { name_server, options, variables, nodes: vec![], dir };
+        let (options, variables, node_variables) = (vec![], vec![], vec![]);
+        let mut cluster =
+            Self { name_server, options, variables, node_variables, nodes: vec![], dir };
         for id in 1..=count {
             cluster.add(id);
         }
@@ -201,7 +204,8 @@ impl Cluster {
             .args(["--client-listen", &node.client(), "--peer-listen", &node.peer()])
             .args(["--admin-listen", &node.admin(), "--http-listen", &node.http()])
             .args(["--members", &members.join(",")])
-            .args(&self.options);
+            .args(&self.options)
+            .envs(self.node_variables.clone());
         node.spawn(command);
     }
 

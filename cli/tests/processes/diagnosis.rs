@@ -2,6 +2,8 @@
 //!
 //! Not here: a full disk, which needs a volume of its own (`chaos-tests/tests/disk.rs`).
 
+mod score;
+
 use std::time::Duration;
 
 use raftmq_proto::v2;
@@ -12,6 +14,7 @@ use tonic::transport::Channel;
 
 use crate::cluster::Cluster;
 use crate::cluster::client;
+use crate::cluster::command;
 use crate::cluster::wait_for;
 
 #[test]
@@ -47,6 +50,31 @@ fn the_doctor_finds_an_address_at_which_no_client_arrives() {
     let found = wrong(&cluster);
     let told = "broker-a-1 sends clients to 127.0.0.1:1, where nobody answers: Connection refused";
     assert!(found.iter().any(|wrong| wrong.starts_with(told)), "{found:?}");
+}
+
+#[test]
+fn without_name_server_and_admin_port_the_doctor_checks_routes_and_says_what_is_left() {
+    let mut cluster = Cluster::new(1);
+    let listen = format!("--remoting-listen={}", cluster.nodes[0].address(28611));
+    cluster.options = vec!["--client-advertise=127.0.0.1:1".to_owned(), listen];
+    cluster.run(0);
+    cluster.wait_for_voters(&[1]);
+    cluster.ok("topic create t");
+    let endpoint = cluster.nodes[0].client();
+    let look = |more: &[&str]| -> (Vec<String>, String) {
+        let mut doctor = command(&["doctor", "--output", "json", "--admin", "127.0.0.1:1"]);
+        let looked = doctor.args(["--endpoint", &endpoint]).args(more).output().unwrap();
+        let report: Value = serde_json::from_slice(&looked.stdout).unwrap();
+        (findings(&report), report["unchecked"].to_string())
+    };
+    let has = |found: &[String], text: &str| found.iter().any(|wrong| wrong.contains(text));
+
+    let (found, unchecked) = look(&[]);
+    assert!(has(&found, "sends clients of RocketMQ 4 to 127.0.0.1:28611"), "{found:?}");
+    assert!(unchecked.contains("--admin") && unchecked.contains("add --topic"), "{unchecked}");
+    let (found, unchecked) = look(&["--topic", "t"]);
+    assert!(has(&found, "sends clients to 127.0.0.1:1, where nobody answers"), "{found:?}");
+    assert!(unchecked.contains("--admin") && !unchecked.contains("--topic"), "{unchecked}");
 }
 
 #[test]
@@ -154,13 +182,19 @@ async fn one_slow_consumer_is_told_from_a_quick_one() {
     assert!(cause.starts_with("one slow consumer, slow, has 1 of 1 messages"), "{cause}");
 }
 
-/// What the doctor finds, but for the disk of this machine, which may be nearly full.
+/// What the doctor finds at the leader.
 fn wrong(cluster: &Cluster) -> Vec<String> {
     let endpoint = cluster.nodes[cluster.leader()].client();
     let looked = cluster.cli(&format!("doctor --endpoint {endpoint}"));
     let report: Value = serde_json::from_slice(&looked.stdout).unwrap();
+    let is_well = report["findings"].as_array().unwrap().is_empty();
+    assert_eq!(looked.status.code(), Some(i32::from(!is_well)), "{report}");
+    findings(&report)
+}
+
+/// What a report of the doctor calls wrong, but for the disk of this machine, which may be nearly full.
+fn findings(report: &Value) -> Vec<String> {
     let findings = report["findings"].as_array().unwrap();
-    assert_eq!(looked.status.code(), Some(i32::from(!findings.is_empty())), "{report}");
     let wrong = findings.iter().map(|finding| finding["wrong"].as_str().unwrap().to_owned());
     wrong.filter(|wrong| !wrong.contains("nearly full")).collect()
 }

@@ -1,0 +1,451 @@
+//! Twenty faults in real processes, and how many of them `raftmq doctor` and `raftmq why` name.
+//!
+//! The faults of a scene follow each other in one cluster; the scenes run at the same time.
+
+use std::fs::File;
+use std::io::Write;
+use std::process::Child;
+use std::process::Command;
+use std::process::Stdio;
+use std::time::Duration;
+use std::time::Instant;
+
+use serde_json::Value;
+
+use crate::cluster::Cluster;
+use crate::cluster::Node;
+use crate::cluster::Outcome;
+use crate::cluster::PATIENCE;
+use crate::cluster::client;
+use crate::cluster::command;
+use crate::cluster::wait_for;
+
+const RIGHT_MIN: usize = 18;
+/// How long a fault may take to be named. The slowest takes the shortest invisible time, which is 10 s.
+const NAMED_WITHIN: Duration = Duration::from_secs(60);
+
+/// As on the machine of a client, which reaches no admin port.
+const DOCTOR_OUTSIDE: &str = "doctor --admin 127.0.0.1:1";
+/// Stands for an empty list of findings.
+const NOTHING: &str = "nothing is wrong";
+
+struct Case {
+    fault: &'static str,
+    inject: fn(&mut Scene),
+    command: &'static str,
+    /// Part of every cause that the command names.
+    cause: &'static str,
+}
+
+/// Each with the number of its nodes.
+const SCENES: [(u64, &[Case]); 5] =
+    [(1, CONSUMERS), (1, DELIVERIES), (1, PRODUCERS), (1, MACHINE), (3, REPLICAS)];
+
+const CONSUMERS: &[Case] = &[
+    Case {
+        fault: "no consumer runs",
+        inject: |scene| {
+            scene.create("idle", "", "");
+            scene.client("message send idle x --count 2");
+            scene.client("message receive idle --group idle");
+        },
+        command: "why lag idle",
+        cause: "no consumer of idle is running",
+    },
+    Case {
+        fault: "a consumer hangs and holds its messages",
+        inject: |scene| {
+            scene.create("stalled", "", "");
+            scene.client("message send stalled x --count 3");
+            scene.consume("stalled", "--no-ack --invisible 1h");
+        },
+        command: "why lag stalled",
+        cause: "have 3 messages and acknowledge none",
+    },
+    Case {
+        fault: "a FIFO message blocks its message group",
+        inject: |scene| {
+            scene.create("blocked", "--type fifo", "--fifo");
+            scene.client("message send blocked x --message-group k");
+            scene.client("message receive blocked --group blocked --no-ack --invisible 1h");
+            scene.client("message send blocked x --message-group k --count 5");
+            scene.consume("blocked", "");
+        },
+        command: "why lag blocked",
+        cause: "5 messages wait behind an earlier one",
+    },
+    Case {
+        fault: "no broker reports to the name server",
+        inject: |scene| {
+            scene.cluster.name_server.clear();
+            scene.restart(0, &[]);
+        },
+        command: "doctor",
+        cause: "knows no broker group",
+    },
+    Case {
+        fault: "the name server is down",
+        inject: |scene| scene.name_server.nodes[0].kill(),
+        command: "doctor",
+        cause: "no name server or broker answers at",
+    },
+];
+
+const DELIVERIES: &[Case] = &[
+    Case {
+        fault: "a message fails again and again",
+        inject: |scene| {
+            scene.create("failing", "", "");
+            scene.client("message send failing x");
+            scene.consume("failing", "--no-ack --invisible 10s");
+        },
+        command: "why lag failing",
+        cause: "1 of 1 messages in flight were handed out before",
+    },
+    Case {
+        fault: "the receive rate limit is reached",
+        inject: |scene| {
+            scene.create("limited", "", "--receive-rate 5");
+            scene.client("message send limited x --count 200");
+            scene.consume("limited", "");
+        },
+        command: "why lag limited",
+        cause: "may receive 5 messages a second",
+    },
+    Case {
+        fault: "consumers of a group have different filters",
+        inject: |scene| {
+            scene.create("filtered", "", "");
+            scene.client("message send filtered x --tag old");
+            scene.client("message receive filtered --group filtered --filter old");
+            scene.consume("filtered", "--filter new");
+            scene.client("message send filtered x --tag old --count 5");
+        },
+        command: "why lag filtered",
+        cause: "5 messages wait for consumers with another filter",
+    },
+];
+
+const PRODUCERS: &[Case] = &[
+    Case {
+        fault: "the topic was deleted",
+        inject: |scene| {
+            scene.cluster.ok("topic create gone");
+            scene.cluster.ok("topic delete gone");
+        },
+        command: "why not-writable gone",
+        cause: "topic gone does not exist",
+    },
+    Case {
+        fault: "the send rate limit is reached",
+        inject: |scene| {
+            scene.cluster.ok("topic create narrow --send-rate 10");
+            scene.produce("narrow");
+        },
+        command: "why not-writable narrow",
+        cause: "takes 10 messages a second, and gets more",
+    },
+    Case {
+        fault: "the user may not send",
+        inject: |scene| {
+            scene.cluster.variables = vec![("RAFTMQ_FIRST_USER", "admin:secret-key".to_owned())];
+            scene.restart(0, &["--require-auth=true", "--first-user=admin:secret-key"]);
+            scene.cluster.ok("user create shop");
+            scene.cluster.ok("policy create shop --resources Topic:t --actions Sub");
+        },
+        command: "why not-writable t --user shop",
+        cause: "user shop may not send to t",
+    },
+    Case {
+        fault: "a node holds the feature level back",
+        inject: |scene| {
+            // The level of a group never falls, so this needs a new one.
+            *scene = Scene::new(2);
+            scene.cluster.run(0);
+            scene.cluster.options = vec!["--feature-level=0".to_owned()];
+            scene.cluster.run(1);
+        },
+        command: "doctor",
+        cause: "feature_level is not the same at all nodes of broker-a: 0 at node 2",
+    },
+];
+
+const MACHINE: &[Case] = &[
+    Case {
+        fault: "a broker advertises a wrong address",
+        inject: |scene| scene.restart(0, &["--client-advertise=127.0.0.1:1"]),
+        command: DOCTOR_OUTSIDE,
+        cause: "broker-a-1 sends clients to 127.0.0.1:1, where nobody answers",
+    },
+    Case {
+        fault: "a broker advertises wrong classic ports",
+        inject: |scene| {
+            let listen = format!("--remoting-listen={}", scene.cluster.nodes[0].address(28611));
+            scene.restart(0, &[&listen, "--remoting-advertise-port=28631"]);
+        },
+        command: DOCTOR_OUTSIDE,
+        cause: "broker-a-1 sends clients of RocketMQ 4 to",
+    },
+    Case {
+        fault: "a certificate ends in ten days",
+        inject: |scene| {
+            // It is valid for a year from when it is made.
+            let directory = scene.cluster.dir.path().join("security").display().to_string();
+            let mut make = command(&["init-security", "node", "--directory", &directory]);
+            let made = make.envs(scene.shim(-355 * 86_400, 0)).output().unwrap();
+            assert!(made.status.success(), "{}", made.err());
+            let certificate = format!("--tls-certificate={directory}/node.crt");
+            scene.restart(0, &[&certificate, &format!("--tls-key={directory}/node.key")]);
+        },
+        command: DOCTOR_OUTSIDE,
+        cause: "the certificate of the server at",
+    },
+    Case {
+        fault: "a flush takes 300 ms",
+        inject: |scene| {
+            scene.cluster.node_variables = scene.shim(0, 0);
+            scene.restart(0, &[]);
+            scene.shim(0, 300);
+            scene.produce("t");
+        },
+        command: "why slow",
+        cause: "the disk of node 1, which leads, keeps sends waiting",
+    },
+    Case {
+        fault: "a broker's clock is a minute ahead",
+        inject: |scene| {
+            scene.shim(60, 0);
+        },
+        command: DOCTOR_OUTSIDE,
+        cause: "ahead of that of this machine",
+    },
+];
+
+const REPLICAS: &[Case] = &[
+    Case {
+        fault: "a follower hangs (SIGSTOP)",
+        inject: |scene| {
+            wait_for("node 1 leads", || {
+                scene.cluster.cli("cluster transfer-leader --to 1");
+                (scene.cluster.leader() == 0).then_some(())
+            });
+            scene.cluster.nodes[2].signal("STOP");
+        },
+        command: "doctor",
+        cause: "broker-a-3 does not answer the others",
+    },
+    Case {
+        fault: "a node has other settings",
+        inject: |scene| scene.restart(2, &["--retention-ms=3600000"]),
+        command: "doctor",
+        cause: "retention_ms is not the same at all nodes",
+    },
+    Case {
+        fault: "the majority is down",
+        inject: |scene| scene.cluster.nodes[1..].iter_mut().for_each(Node::kill),
+        command: "why not-writable t",
+        cause: "nodes 2, 3 do not answer, and a majority",
+    },
+];
+
+/// No command may name a fault in three nodes that are well.
+const CONTROL: &[Case] = &[
+    Case {
+        fault: "none",
+        inject: |scene| {
+            scene.create("well", "", "");
+            scene.client("message send well x");
+            scene.consume("well", "");
+        },
+        command: "why lag well",
+        cause: "well is not behind",
+    },
+    well("why not-writable well", "well takes messages of type normal"),
+    well("doctor", NOTHING),
+    well(DOCTOR_OUTSIDE, NOTHING),
+    well("why slow", "disks, nodes and network answer quickly"),
+];
+
+const fn well(command: &'static str, cause: &'static str) -> Case {
+    Case { fault: "none", inject: |_| (), command, cause }
+}
+
+#[test]
+fn at_least_18_of_20_faults_are_named() {
+    let (faults, control) = std::thread::scope(|scope| {
+        let scenes =
+            SCENES.map(|(nodes, cases)| scope.spawn(move || play(nodes, cases, NAMED_WITHIN)));
+        // The machine may really be slow for a while.
+        let control = play(3, CONTROL, PATIENCE);
+        (Vec::from_iter(scenes.into_iter().flat_map(|scene| scene.join().unwrap())), control)
+    });
+    let right = faults.iter().filter(|verdict| verdict.is_right).count();
+    let mut table = "\n".to_owned();
+    for Verdict { case, named, is_right } in faults.iter().chain(&control) {
+        let mark = if *is_right { "right" } else { "WRONG" };
+        table.push_str(&format!("{mark} | {:43} | {:30} | {named}\n", case.fault, case.command));
+    }
+    table.push_str(&format!("{right} of {} faults named rightly\n", faults.len()));
+    // Past the capture of the test harness.
+    std::io::stderr().write_all(table.as_bytes()).unwrap();
+    assert_eq!(faults.len(), 20);
+    assert!(
+        control.iter().all(|verdict| verdict.is_right),
+        "a fault was named where there is none"
+    );
+    assert!(right >= RIGHT_MIN, "only {right} faults were named rightly");
+}
+
+struct Verdict {
+    case: &'static Case,
+    /// What the command said last.
+    named: String,
+    is_right: bool,
+}
+
+/// Injects each fault, and repeats its command until it names that cause and no other, or `limit` has passed.
+fn play(nodes: u64, cases: &'static [Case], limit: Duration) -> Vec<Verdict> {
+    let mut scene = Scene::start(nodes);
+    let mut verdicts = Vec::new();
+    for case in cases {
+        (case.inject)(&mut scene);
+        let injected = Instant::now();
+        verdicts.push(loop {
+            let causes = scene.ask(case.command);
+            let is_right = causes.iter().all(|cause| cause.contains(case.cause));
+            if is_right || injected.elapsed() > limit {
+                break Verdict { case, named: causes.join("; "), is_right };
+            }
+            std::thread::sleep(Duration::from_millis(300));
+        });
+        scene.clients.clear();
+    }
+    verdicts
+}
+
+/// A name server, a broker group with the topic `t`, and clients.
+struct Scene {
+    clients: Vec<Running>,
+    cluster: Cluster,
+    name_server: Cluster,
+}
+
+/// A process that ends when this is dropped.
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        // It may have ended by itself.
+        let _killed = self.0.kill();
+        self.0.wait().unwrap();
+    }
+}
+
+impl Scene {
+    /// Only the name server runs yet.
+    fn new(nodes: u64) -> Self {
+        let (mut cluster, mut name_server) = (Cluster::new(nodes), Cluster::new(1));
+        name_server.run_name_server(0);
+        cluster.name_server = name_server.nodes[0].client();
+        Self { clients: Vec::new(), cluster, name_server }
+    }
+
+    fn start(nodes: u64) -> Self {
+        let mut scene = Self::new(nodes);
+        (0..nodes as usize).for_each(|node| scene.cluster.run(node));
+        scene.wait_for_nodes();
+        scene.cluster.ok("topic create t");
+        scene
+    }
+
+    fn wait_for_nodes(&self) {
+        self.cluster.wait_for_voters(&Vec::from_iter(self.cluster.nodes.iter().map(|it| it.id)));
+    }
+
+    /// With these options in place of the earlier ones. The name server restarts, too: it would keep the old route for some
+    /// seconds.
+    fn restart(&mut self, node: usize, options: &[&str]) {
+        self.cluster.nodes[node].kill();
+        self.name_server.nodes[0].kill();
+        self.name_server.run_name_server(0);
+        self.cluster.options = options.iter().map(|option| (*option).to_owned()).collect();
+        self.cluster.run(node);
+        self.wait_for_nodes();
+    }
+
+    /// A topic and a consumer group of the same name.
+    fn create(&self, name: &str, topic_options: &str, group_options: &str) {
+        self.cluster.ok(&format!("topic create {name} {topic_options}"));
+        self.cluster.ok(&format!("group create {name} {group_options}"));
+    }
+
+    /// The leader knows what was created a moment ago.
+    fn endpoint(&self) -> String {
+        self.cluster.nodes[self.cluster.leader()].client()
+    }
+
+    fn client(&self, line: &str) {
+        client(line, &self.endpoint());
+    }
+
+    /// Starts a consumer for the topic and group of this name.
+    fn consume(&mut self, name: &str, options: &str) {
+        self.keep(&format!(
+            "message receive {name} --group {name} --count 1000 --wait 3m {options}"
+        ));
+    }
+
+    /// Starts a producer that offers 50 messages a second.
+    fn produce(&mut self, topic: &str) {
+        let load = "--rate 50 --concurrency 4 --connections 1 --seconds 120 --warmup-seconds 0";
+        self.keep(&format!("bench send --topic {topic} {load}"));
+    }
+
+    /// Runs a client until the fault has its verdict.
+    fn keep(&mut self, line: &str) {
+        let mut process = command(&Vec::from_iter(line.split_whitespace()));
+        process.args(["--endpoint", &self.endpoint()]).stdout(Stdio::null()).stderr(Stdio::null());
+        self.clients.push(Running(process.spawn().unwrap()));
+    }
+
+    /// Shifts the clock and delays each flush of the processes that have, or will get, the returned variables.
+    ///
+    /// `chaos-tests/src/disk/shim.rs` has the layout of the control file. A process ends if the layout is another one.
+    fn shim(&self, clock_ahead_seconds: i64, flush_delay_ms: u64) -> Vec<(&'static str, String)> {
+        let [library, control] = ["shim.so", "shim"].map(|name| self.cluster.dir.path().join(name));
+        if !library.exists() {
+            let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../chaos-tests/shim/shim.c");
+            let mut compile = Command::new("cc");
+            compile.arg("-o").arg(&library).args([source, "-fPIC", "-shared", "-pthread", "-ldl"]);
+            assert!(compile.status().unwrap().success());
+        }
+        let mut bytes = vec![0_u8; 8192];
+        bytes[..8].copy_from_slice(b"RMQSHIM4");
+        bytes[16..24].copy_from_slice(&(clock_ahead_seconds * 1_000_000_000).to_le_bytes());
+        bytes[56..64].copy_from_slice(&flush_delay_ms.to_le_bytes());
+        // In place: processes have it mapped.
+        let file = File::options().create(true).truncate(false).write(true).open(&control);
+        file.unwrap().write_all(&bytes).unwrap();
+        let variables = [("LD_PRELOAD", library), ("RAFTMQ_SHIM_CONTROL", control)];
+        variables.map(|(name, path)| (name, path.display().to_string())).into()
+    }
+
+    /// The causes that a command names, or how it failed: at least one text.
+    fn ask(&self, line: &str) -> Vec<String> {
+        let admins = Vec::from_iter(self.cluster.nodes.iter().map(Node::admin));
+        let output = command(&Vec::from_iter(line.split_whitespace()))
+            .args(["--output", "json", "--endpoint", &self.name_server.nodes[0].client()])
+            .env("RAFTMQ_ADMIN", admins.join(","))
+            .envs(self.cluster.variables.clone())
+            .output()
+            .unwrap();
+        let Ok(said) = serde_json::from_slice::<Value>(&output.stdout) else {
+            return vec![output.err().replace('\n', " ")];
+        };
+        if let Some(cause) = said["cause"].as_str() {
+            return vec![cause.to_owned()];
+        }
+        let wrong = super::findings(&said);
+        if wrong.is_empty() { vec![NOTHING.to_owned()] } else { wrong }
+    }
+}
