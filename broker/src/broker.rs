@@ -151,7 +151,8 @@ impl Broker {
         let http_listener = http_listener.name("http");
         let (classic, classic_connections) = remoting::channel();
         let client = bind(&config.client_listen, tls.clone(), shares.clients).await?;
-        let client = client.classic(classic);
+        // Asks for a certificate: name servers show theirs when they relay a call.
+        let client = client.role(Role::Stranger).classic(classic);
         let remoting = remoting_listeners(&config, tls, &client).await?;
         let addresses = (client.local_addr(), admin.local_addr(), http_listener.local_addr());
 

@@ -25,6 +25,7 @@ use crate::handshake::Opened;
 use crate::metrics::OpenGuard;
 use crate::places::Caller;
 use crate::places::ConnectionSlot;
+use crate::tls;
 
 /// What every HTTP/2 client sends first (RFC 9113, section 3.4).
 pub(crate) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -87,7 +88,11 @@ impl Connection {
         open: OpenGuard,
     ) -> Self {
         let Opened { transport, role, read, .. } = opened;
-        place.note_handshake(role, matches!(transport, Transport::Tls(_)));
+        let certified = match &transport {
+            Transport::Tls(stream) => Some(tls::role(stream.get_ref().1.peer_certificates())),
+            Transport::Plain(_) | Transport::Checked(_) => None,
+        };
+        place.note_handshake(role, certified);
         Self { transport, read, local_address, resets: false, place, _open: open }
     }
 

@@ -71,12 +71,14 @@ pub(crate) struct ConnectionSlot {
 /// Who sent a request: an extension of each.
 #[derive(Clone)]
 pub struct Caller {
-    /// The other side of the connection.
+    /// The other side of the connection, or the client for which a name server relays the call.
     pub address: SocketAddr,
     /// By its certificate.
     pub role: Role,
     /// Whether the connection has TLS.
     pub is_encrypted: bool,
+    /// Whether it showed the certificate of a node. `role` does not tell: it trusts everybody where nobody needs one.
+    has_node_certificate: bool,
     id: u64,
     state: Arc<State>,
     places: Arc<ConnectionSlots>,
@@ -148,8 +150,15 @@ impl ConnectionSlots {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, replaced) = oneshot::channel();
         self.open.lock().strangers.insert(id, sender);
-        let (role, state) = (Role::Stranger, Arc::default());
-        let caller = Caller { address, role, is_encrypted: false, id, state, places: self.clone() };
+        let caller = Caller {
+            address,
+            role: Role::Stranger,
+            is_encrypted: false,
+            has_node_certificate: false,
+            id,
+            state: Arc::default(),
+            places: self.clone(),
+        };
         ConnectionSlot { caller, replaced: Some(replaced), _permit: permit }
     }
 }
@@ -159,9 +168,11 @@ impl ConnectionSlot {
         &self.caller
     }
 
-    pub(crate) fn note_handshake(&mut self, role: Role, is_encrypted: bool) {
+    /// `certified` is the role that its certificate proves. `None`: it has no TLS.
+    pub(crate) fn note_handshake(&mut self, role: Role, certified: Option<Role>) {
         self.caller.role = role;
-        self.caller.is_encrypted = is_encrypted;
+        self.caller.is_encrypted = certified.is_some();
+        self.caller.has_node_certificate = certified == Some(Role::Node);
     }
 
     /// An error when this connection has to make room, for which the task is woken, has taken back too many calls, or does
@@ -206,6 +217,21 @@ impl Drop for ConnectionSlot {
 }
 
 impl Caller {
+    /// The header in which a name server passes on the address of its client, `host:port`. It does not begin with `x-mq-`:
+    /// name servers pass those on as clients send them.
+    pub const ADDRESS_HEADER: &'static str = "x-raftmq-client-address";
+
+    /// Makes the client of a relayed `request` its caller. Ignores the claim unless it comes with the certificate of a node.
+    pub(crate) fn use_relayed_address<T>(request: &mut hyper::Request<T>) {
+        let claimed = request.headers().get(Self::ADDRESS_HEADER);
+        if let Some(address) = claimed.and_then(|it| it.to_str().ok()?.parse::<SocketAddr>().ok())
+            && let Some(caller) = request.extensions_mut().get_mut::<Self>()
+            && caller.has_node_certificate
+        {
+            caller.address = address;
+        }
+    }
+
     /// Keeps the connection on which `request` arrived: it makes room for nobody while a call is under way.
     pub fn keep<T>(request: &tonic::Request<T>) {
         if let Some(caller) = request.extensions().get::<Self>() {

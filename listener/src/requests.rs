@@ -212,7 +212,9 @@ where
         self.service.poll_ready(context)
     }
 
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        // First, so that limits, policies and logs all see the same address.
+        Caller::use_relayed_address(&mut request);
         let held = Arc::new((self.begin)(request.extensions().get::<Caller>()));
         // The only call of clients whose request is a stream of messages.
         let has_pauses = request.uri().path().ends_with("/Telemetry");

@@ -3,17 +3,24 @@
 
 use std::io::Read;
 use std::io::Write;
+use std::net::IpAddr;
 use std::net::TcpStream;
 use std::os::unix::fs::MetadataExt;
 
+use raftmq_listener::Caller;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::codes;
 use raftmq_proto::signature::Credentials;
+use raftmq_proto::v2;
+use raftmq_proto::v2::Code;
+use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use serde_json::Value;
+use tonic::transport::Endpoint;
 
 use crate::cluster::Cluster;
 use crate::cluster::Outcome;
 use crate::cluster::command;
+use crate::cluster::new_host;
 use crate::cluster::wait_for;
 
 /// Writes the certificate `node`, which all nodes share here, or a new one in its place.
@@ -69,6 +76,73 @@ fn a_group_is_switched_to_tls_node_by_node_and_renews_its_certificates() {
     cluster.run(0);
     cluster.wait_for_voters(&[1, 2, 3]);
     (0..3).for_each(|node| cluster.send(node));
+}
+
+#[test]
+fn a_relayed_call_has_the_address_of_its_client_and_no_client_can_claim_another() {
+    let mut cluster = Cluster::new(1);
+    let directory = cluster.dir.path().join("security").to_str().unwrap().to_owned();
+    init_security(&directory);
+    let tls = [
+        format!("--tls-certificate={directory}/node.crt"),
+        format!("--tls-key={directory}/node.key"),
+        format!("--tls-ca={directory}/ca.crt"),
+        // Even where no port demands a certificate, a claim needs one.
+        "--plaintext=everybody".to_owned(),
+    ];
+    let mut name_servers = Cluster::new(1);
+    let relay = &mut name_servers.nodes[0];
+    let (name_server, http) = (relay.client(), relay.http());
+    let mut start = command(&["namesrv", "--listen", &name_server, "--http-listen", &http]);
+    start.args(&tls);
+    relay.spawn(start);
+    cluster.name_server.clone_from(&name_server);
+    cluster.options =
+        ["--require-auth=true", "--first-user=admin:key-of-admin"].map(str::to_owned).into();
+    cluster.options.extend(tls);
+    cluster.variables = vec![("RAFTMQ_FIRST_USER", "admin:key-of-admin".to_owned())];
+    cluster.run(0);
+    cluster.wait_for_voters(&[1]);
+    let [allowed, other] = [(); 2].map(|()| new_host().parse::<IpAddr>().unwrap());
+    cluster.ok("topic create t");
+    cluster.ok("user create shop --secret-key key-of-shop");
+    cluster.ok(&format!(
+        "policy create shop --resources Topic:t --actions Pub --source-ips {allowed}"
+    ));
+
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    for server in [name_server, cluster.nodes[0].client()] {
+        wait_for("the allowed address sends", || {
+            runtime.block_on(send(&server, allowed, other)).filter(|code| *code == Code::Ok)
+        });
+        let claimed = runtime.block_on(send(&server, other, allowed));
+        assert_eq!(claimed, Some(Code::Unauthorized), "{server}");
+        // The first time, only the name server can have told this address.
+        wait_for("the audit log names the client", || {
+            let (log, from) = (cluster.nodes[0].log(), format!("from={other} "));
+            log.lines().any(|it| it.contains("refused") && it.contains(&from)).then_some(())
+        });
+    }
+}
+
+/// Sends a message as the user `shop` from one address, and claims to relay it for another. `None`: there was no answer.
+async fn send(server: &str, from: IpAddr, claimed: IpAddr) -> Option<Code> {
+    let endpoint = Endpoint::from_shared(format!("http://{server}")).unwrap();
+    let channel = endpoint.local_address(Some(from)).connect().await.ok()?;
+    let properties = v2::SystemProperties { message_id: "1".to_owned(), ..Default::default() };
+    let message = v2::Message {
+        topic: Some(v2::Resource { name: "t".to_owned(), ..Default::default() }),
+        system_properties: Some(properties),
+        body: "x".into(),
+        ..Default::default()
+    };
+    let mut request = tonic::Request::new(v2::SendMessageRequest { messages: vec![message] });
+    let headers = request.metadata_mut();
+    headers.insert("x-mq-client-id", "shop@1".parse().unwrap());
+    headers.insert(Caller::ADDRESS_HEADER, format!("{claimed}:1").parse().unwrap());
+    "shop:key-of-shop".parse::<Credentials>().unwrap().sign(headers);
+    let answer = MessagingServiceClient::new(channel).send_message(request).await.ok()?;
+    Some(answer.into_inner().status?.code())
 }
 
 /// One node with access control. Commands sign as its first user.

@@ -8,6 +8,7 @@ use std::error::Error as _;
 use std::future::Future;
 use std::io;
 use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -181,13 +182,14 @@ where
     F: Fn(MessagingServiceClient<Channel>, Request<Req>) -> Fut,
     Fut: Future<Output = Result<Response<Res>, tonic::Status>>,
 {
-    let (metadata, _, message) = request.into_parts();
+    let (metadata, extensions, message) = request.into_parts();
+    let metadata = passed_on(&metadata, extensions.get::<Caller>().map(|caller| caller.address));
     let mut last = Err((Code::HaNotAvailable, NoRoute::NoGroup.text("")));
     let mut lost = 0;
     for address in brokers {
         let Some(broker) = client(&address) else { continue };
         let mut request = Request::new(message.clone());
-        *request.metadata_mut() = passed_on(&metadata);
+        *request.metadata_mut() = metadata.clone();
         last = match call(broker, request).await {
             Ok(answer) => Ok(answer.into_inner()),
             Err(error) => {
@@ -250,8 +252,8 @@ fn is_done(status: &Status) -> bool {
     }
 }
 
-/// The headers that say who asks, and how long the client waits.
-fn passed_on(metadata: &MetadataMap) -> MetadataMap {
+/// The headers that say who asks, from which address, and how long the client waits.
+fn passed_on(metadata: &MetadataMap, client: Option<SocketAddr>) -> MetadataMap {
     let mut kept = MetadataMap::new();
     for key in metadata.keys() {
         if let KeyRef::Ascii(key) = key
@@ -262,13 +264,14 @@ fn passed_on(metadata: &MetadataMap) -> MetadataMap {
             kept.insert(key, value.clone());
         }
     }
+    if let Some(Ok(address)) = client.map(|address| address.to_string().parse()) {
+        kept.insert(Caller::ADDRESS_HEADER, address);
+    }
     kept
 }
 
 #[cfg(test)]
 mod tests {
-    use std::net::SocketAddr;
-
     use raftmq_proto::v2;
     use raftmq_proto::v2::pull_message_response::Content;
 
