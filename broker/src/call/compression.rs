@@ -13,7 +13,8 @@ use flate2::read::ZlibEncoder;
 use lz4_flex::frame::FrameDecoder;
 use raftmq_proto::raftmq::Encoding;
 use raftmq_proto::raftmq::Message;
-use ruzstd::decoding::StreamingDecoder;
+use ruzstd::decoding::BlockDecodingStrategy;
+use ruzstd::decoding::FrameDecoder as ZstdDecoder;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -76,7 +77,7 @@ fn plain_bytes_at_once(encoding: Encoding, body: &[u8], bytes_max: u64) -> Optio
         return None;
     }
     match encoding {
-        // Up to 100 MiB are decompressed before the first byte can be read.
+        // Its decoder allocates memory for the whole body.
         Encoding::Zstd => None,
         Encoding::Lz4 => {
             let blocks = body.strip_prefix(LZ4_OF_JAVA)?;
@@ -136,15 +137,21 @@ fn decompress(
     plain: &mut impl Write,
 ) -> io::Result<u64> {
     let mut copy = |decoder: &mut dyn Read| io::copy(&mut decoder.take(bytes_max + 1), plain);
+    let too_large = || io::Error::other(format!("more than {bytes_max} bytes"));
     let bytes = match encoding {
         Encoding::Identity => copy(body)?,
         Encoding::Gzip => copy(&mut GzDecoder::new(body))?,
         Encoding::Zlib => copy(&mut ZlibDecoder::new(body))?,
         Encoding::Lz4 => copy(&mut FrameDecoder::new(body.chain(Missing)))?,
         Encoding::Zstd => {
-            let mut decoder = StreamingDecoder::new(body).map_err(io::Error::other)?;
-            let bytes = copy(&mut decoder)?;
-            let frame = &decoder.decoder;
+            // Not as a stream: that yields nothing until a whole window is in memory, and the sender chooses its size.
+            let mut frame = ZstdDecoder::new();
+            frame.init(&mut *body).map_err(io::Error::other)?;
+            let limit = BlockDecodingStrategy::UptoBytes(bytes_max as usize + 1);
+            if !frame.decode_blocks(&mut *body, limit).map_err(io::Error::other)? {
+                return Err(too_large());
+            }
+            let bytes = copy(&mut frame)?;
             let checksum = frame.get_checksum_from_data();
             if checksum.is_some() && checksum != frame.get_calculated_checksum() {
                 return Err(io::Error::other("a wrong checksum"));
@@ -154,7 +161,7 @@ fn decompress(
     };
     match bytes <= bytes_max {
         true => Ok(bytes),
-        false => Err(io::Error::other(format!("more than {bytes_max} bytes"))),
+        false => Err(too_large()),
     }
 }
 
@@ -205,6 +212,17 @@ mod tests {
         }
         let wrong = Message { body_encoding: Encoding::Lz4.into(), ..zlib(100) };
         assert!(plain_body(&wrong).is_err());
+    }
+
+    #[test]
+    fn zstd_stops_at_the_limit_whatever_window_a_frame_names() {
+        // A window of 64 MiB, and blocks of 4 bytes that hold 128 KiB each.
+        let mut body = b"\x28\xb5\x2f\xfd\0\x80".to_vec();
+        body.extend(b"\x02\0\x10a".repeat(200));
+        let mut rest = &body[..];
+        let error = decompress(Encoding::Zstd, &mut rest, 1 << 20, &mut io::sink()).unwrap_err();
+        assert_eq!(error.to_string(), "more than 1048576 bytes");
+        assert_eq!(rest.len() / 4, 200 - 9, "blocks that were not decompressed");
     }
 
     #[tokio::test]
