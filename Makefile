@@ -208,16 +208,20 @@ endif
 	python3 docs/bench_object_store.py $(or $(RAFTMQ),$(CARGO_TARGET_DIR)/release/raftmq)
 
 # Neither a panic, nor much memory, nor much time, whatever the bytes are. What breaks one is kept in fuzz/artifacts.
-# RUSTC_BOOTSTRAP: the flags that this needs are not stable.
-fuzz: export RUSTC_BOOTSTRAP := 1
+# cargo-fuzz adds fuzz/corpus/TARGET after the directory named here, which alone gets new inputs.
+# -malloc_limit_mb needs the allocator of a sanitizer; that for leaks is the one that adds nothing to the compiled code.
+# RUSTC_BOOTSTRAP: sanitizers are not stable. cargo-fuzz itself is built without it.
+FUZZ = RUSTC_BOOTSTRAP=1 $(CARGO) fuzz $(1) --sanitizer leak --no-cfg-fuzzing --codegen-units 16
 fuzz: export CARGO_TARGET_DIR := $(CARGO_TARGET_DIR)/fuzz
 fuzz: setup
 	$(call install,cargo-fuzz@0.13.1)
 	cp Cargo.lock fuzz/Cargo.lock
-	set -e; for target in $$($(CARGO) fuzz list); do \
+	$(call FUZZ,build)
+	failed=; for target in $(notdir $(wildcard fuzz/corpus/*)); do \
 		mkdir -p $$CARGO_TARGET_DIR/corpus/$$target; \
-		$(CARGO) fuzz run --codegen-units 16 $$target -- -max_total_time=$(FUZZ_S) -timeout=5 -malloc_limit_mb=32 \
-			$$CARGO_TARGET_DIR/corpus/$$target; done
+		$(call FUZZ,run) $$target -- -max_total_time=$(FUZZ_S) -timeout=5 -malloc_limit_mb=32 \
+			$$CARGO_TARGET_DIR/corpus/$$target || failed="$$failed $$target"; done; \
+		[ -z "$$failed" ] || { echo "failed:$$failed"; exit 1; }
 
 # Known vulnerabilities are looked for where their database can be fetched.
 deny:

@@ -24,7 +24,7 @@ mod config;
 mod console;
 mod consume;
 mod end;
-#[cfg(feature = "fuzzing")]
+#[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 mod gauges;
 mod grpc;

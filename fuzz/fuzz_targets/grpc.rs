@@ -1,4 +1,5 @@
 //! What gRPC clients and operators send: limits are checked on the encoded bytes, then the message is decoded.
+//! Input that begins with `?`, as no protobuf message does, is a request to the console.
 #![no_main]
 
 use bytes::Bytes;
@@ -28,6 +29,10 @@ fn decode<M: Message + Name + Default + Send + 'static>(data: &[u8]) {
 }
 
 fuzz_target!(|data: &[u8]| {
+    if let Some(request) = data.strip_prefix(b"?") {
+        raftmq_broker::fuzzing::console_request(&String::from_utf8_lossy(request));
+    }
+    raftmq_broker::fuzzing::policies(data);
     decode::<v2::SendMessageRequest>(data);
     decode::<v2::TelemetryCommand>(data);
     decode::<raftmq::UpdatePoliciesRequest>(data);

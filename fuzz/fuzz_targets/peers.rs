@@ -1,15 +1,40 @@
-//! What nodes of a group send each other: Raft messages, frames of the log, and commands in them.
+//! What servers send each other: Raft messages, frames of the log, commands in them, relayed calls, and registrations.
 #![no_main]
+
+use std::time::Duration;
+use std::time::Instant;
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use prost::Message;
 use raftmq_broker::command;
+use raftmq_namesrv::route_table::RouteTable;
 use raftmq_proto::checksum::Checksummed;
 use raftmq_proto::raftmq;
+use raftmq_proto::remoting;
+use raftmq_proto::route::Shape;
+use raftmq_proto::v2::Resource;
 use raftmq_raft_store::commit_log::format;
 
+/// Registers a route with a name server, and asks for its first topic in both protocols.
+fn register(request: raftmq::RegisterRequest) -> Option<()> {
+    let route = request.route?;
+    let name = route.topics.first().map(|topic| topic.name.clone()).unwrap_or_default();
+    let (mut table, now) = (RouteTable::default(), Instant::now());
+    table.register(route, Duration::from_millis(request.ttl_ms), now).ok()?;
+    remoting::route::clusters(&table.all_groups(now), true);
+    remoting::route::topic(&table.groups(&name, now).ok()?, true);
+    let topic = Resource { name, ..Default::default() };
+    for shape in [Shape::OneAddress, Shape::AnyAddress, Shape::Interleaved, Shape::AllAddresses] {
+        let _ = table.message_queues(&topic, shape, now);
+        let _ = table.assignments(&topic, shape, now);
+    }
+    Some(())
+}
+
 fuzz_target!(|data: &[u8]| {
+    raftmq_broker::fuzzing::relayed(data);
+    let _ = raftmq::RegisterRequest::decode(data).map(register);
     let data = Bytes::copy_from_slice(data);
     let _ = raftmq::AppendRequest::decode(data.clone()).map(Checksummed::verified);
     let _ = raftmq::VoteRequest::decode(data.clone()).map(Checksummed::verified);

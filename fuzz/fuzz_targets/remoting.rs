@@ -10,6 +10,8 @@ use raftmq_proto::remoting::record;
 use raftmq_proto::signature::Signed;
 
 fuzz_target!(|data: &[u8]| {
+    // Without a frame around it: most changes to a body would break the length of its frame.
+    raftmq_broker::fuzzing::json_body(data);
     let mut stream = data;
     while let Some(Ok(Some(frame))) = read_frame(&mut stream, |_| true).now_or_never() {
         let _ = Signed::of_frame(&frame).map(|signed| signed.is_by("secret"));

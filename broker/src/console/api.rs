@@ -220,7 +220,7 @@ impl Route {
         let body = body.map_err(|_| Status::deadline_exceeded("the request took too long"))??;
         let query = parts.uri.query().unwrap_or_default();
         // The only copy while the call waits, for a leader perhaps.
-        let message = Bytes::from(self.message(params, query, body)?.encode_to_vec());
+        let message = Bytes::from(self.message(params.iter(), query, body)?.encode_to_vec());
 
         let path = self.grpc_path.clone();
         let answer = match self.method.parent_service().name() {
@@ -260,9 +260,9 @@ impl Route {
         Ok(read.freeze())
     }
 
-    fn message(
+    fn message<'a>(
         &self,
-        params: &RawPathParams,
+        params: impl IntoIterator<Item = (&'a str, &'a str)>,
         query: &str,
         body: Bytes,
     ) -> Result<DynamicMessage, Status> {
@@ -447,6 +447,16 @@ pub(super) fn refusal(status: &Status) -> Response {
     };
     let body = json!({ "error": { "code": name, "message": status.message() } });
     (code, [(header::CONTENT_TYPE, "application/json")], body.to_string()).into_response()
+}
+
+/// See [`crate::fuzzing::console_request`].
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) fn fuzz(query: &str, body: &Bytes) {
+    for (_, _, name, permission) in ROUTES {
+        let grpc_path = PathAndQuery::from_static("/");
+        let route = Route { method: method(name), grpc_path, permission };
+        let _ = route.message([], query, body.clone()).map(|message| message.encode_to_vec());
+    }
 }
 
 #[cfg(test)]

@@ -33,6 +33,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use self::access::Sessions;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) use self::api::fuzz;
 use self::figures::Figures;
 use crate::service::Service;
 

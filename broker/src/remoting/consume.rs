@@ -453,6 +453,12 @@ pub(super) async fn lock(
     Ok(request.response(codes::SUCCESS).with_body(body))
 }
 
+/// See [`crate::fuzzing::json_body`].
+#[cfg(any(test, feature = "fuzzing"))]
+pub(super) fn fuzz(body: &[u8]) {
+    let _ = super::json::<Lock>(body);
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

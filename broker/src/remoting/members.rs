@@ -451,6 +451,16 @@ fn push_reply(session: &Session, reply: Record, sent_ms: u64) -> Frame {
     request.one_way().with_body(record.body)
 }
 
+/// See [`crate::fuzzing::json_body`].
+#[cfg(any(test, feature = "fuzzing"))]
+pub(super) fn fuzz(body: &[u8]) {
+    if let Ok(heartbeat) = super::json::<Heartbeat>(body) {
+        for consumer in heartbeat.consumer_data_set {
+            consumer.into_member();
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

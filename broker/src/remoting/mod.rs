@@ -80,3 +80,12 @@ async fn serve_all(
     sessions.close();
     sessions.wait().await;
 }
+
+/// See [`crate::fuzzing::json_body`].
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) fn fuzz(body: &[u8]) {
+    admin::fuzz(body);
+    consume::fuzz(body);
+    members::fuzz(body);
+    pop::fuzz(body);
+}

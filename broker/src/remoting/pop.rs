@@ -228,3 +228,9 @@ fn delivery(session: &Session, request: &Frame) -> Result<(String, String), Refu
     let topic = state.topics.get(&receipt.topic_id).map(|topic| topic.record.name.clone());
     Ok((topic.unwrap_or_else(|| request.text("topic").to_owned()), text.to_owned()))
 }
+
+/// See [`crate::fuzzing::json_body`].
+#[cfg(any(test, feature = "fuzzing"))]
+pub(super) fn fuzz(body: &[u8]) {
+    let _ = super::json::<Assign>(body);
+}

@@ -34,6 +34,8 @@ use tokio::time::Instant;
 use self::members::Telling;
 use self::pull::Unreported;
 pub(crate) use self::relay::RelayService;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) use self::relay::fuzz;
 use crate::call::Call;
 use crate::call::Caller;
 use crate::call::Failure;

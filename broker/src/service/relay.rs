@@ -349,6 +349,7 @@ async fn answer(node: &Node, request: wire::RelayedCall) -> Result<Answer, Statu
         let bytes = encode(&Outcome::<()>::Refused(refusal))?.into();
         return Ok(Answer { bytes, receipt_handles: Vec::new(), held: caller.answer });
     }
+    // `fuzz` lists these, too.
     match name.as_str() {
         SendMessages::NAME => carry_out_as::<SendMessages>(node, caller, &call).await,
         Receive::NAME => carry_out_as::<Receive>(node, caller, &call).await,
@@ -409,6 +410,41 @@ async fn decode_and_carry_out<C: Call>(
     let bytes = Bytes::from(encode(&outcome)?);
     caller.answer.hold_unless_small(bytes.len());
     Ok(Answer { bytes, receipt_handles, held: caller.answer })
+}
+
+/// See [`crate::fuzzing::relayed`].
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) fn fuzz(bytes: &[u8]) {
+    fn call_and_answer<C: Call>(bytes: &[u8]) {
+        let _ = decode::<C>(bytes);
+        let _ = decode::<Outcome<C::Answer>>(bytes);
+    }
+    let _ = decode::<(Recipient, Notice)>(bytes);
+    call_and_answer::<SendMessages>(bytes);
+    call_and_answer::<Receive>(bytes);
+    call_and_answer::<Ack>(bytes);
+    call_and_answer::<ChangeInvisible>(bytes);
+    call_and_answer::<GiveUp>(bytes);
+    call_and_answer::<Pull>(bytes);
+    call_and_answer::<NotePull>(bytes);
+    call_and_answer::<GetOffset>(bytes);
+    call_and_answer::<CommitOffset>(bytes);
+    call_and_answer::<QueryOffset>(bytes);
+    call_and_answer::<EndTransaction>(bytes);
+    call_and_answer::<Recall>(bytes);
+    call_and_answer::<SubscribeLite>(bytes);
+    call_and_answer::<Leave>(bytes);
+    call_and_answer::<Introduce>(bytes);
+    call_and_answer::<AllIntroduced>(bytes);
+    call_and_answer::<Members>(bytes);
+    call_and_answer::<GroupFilter>(bytes);
+    call_and_answer::<Connected>(bytes);
+    call_and_answer::<GetConsumed>(bytes);
+    call_and_answer::<GetTraffic>(bytes);
+    call_and_answer::<GetSendTime>(bytes);
+    call_and_answer::<GiveBack>(bytes);
+    call_and_answer::<LockQueues>(bytes);
+    call_and_answer::<Create>(bytes);
 }
 
 #[cfg(test)]

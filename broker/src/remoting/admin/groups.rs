@@ -578,3 +578,11 @@ fn connection((id, profile): &(String, Profile)) -> Value {
         "version": profile.version,
     })
 }
+
+/// See [`crate::fuzzing::json_body`].
+#[cfg(any(test, feature = "fuzzing"))]
+pub(super) fn fuzz(body: &[u8]) {
+    if let Ok(config) = crate::remoting::json::<Config>(body) {
+        let _ = config.group_retry_policy.and_then(RetryPolicy::backoff);
+    }
+}

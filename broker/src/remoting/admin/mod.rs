@@ -183,6 +183,13 @@ fn recent(
     end.saturating_sub(begin)
 }
 
+/// See [`crate::fuzzing::json_body`].
+#[cfg(any(test, feature = "fuzzing"))]
+pub(super) fn fuzz(body: &[u8]) {
+    groups::fuzz(body);
+    users::fuzz(body);
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

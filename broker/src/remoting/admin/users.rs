@@ -245,3 +245,10 @@ fn user(request: &Frame) -> Result<&str, Refused> {
     let user = request.text("subject").strip_prefix(SUBJECT);
     user.ok_or_else(|| malformed("the subject of policies is a user: write User:NAME"))
 }
+
+/// See [`crate::fuzzing::json_body`].
+#[cfg(any(test, feature = "fuzzing"))]
+pub(super) fn fuzz(body: &[u8]) {
+    let _ = crate::remoting::json::<User>(body);
+    let _ = crate::remoting::json::<Acl>(body);
+}
