@@ -18,21 +18,76 @@ const SECRET: &str = "secret-key";
 #[tokio::test(flavor = "multi_thread")]
 async fn every_official_client_signs_in_and_does_what_policies_allow() -> anyhow::Result<()> {
     let directory = paths::scratch("sign-in")?;
-    let first_user = format!("--first-user=admin:{SECRET}");
-    let options = ["--require-auth=true", &first_user];
-    let place = |name: &str| ServerSite::loopback(&directory, name);
-    let cluster = Cluster::start_at(&directory, Size::default(), &options, place).await?;
+    let cluster = start(&directory).await?;
     for command in [
-        "topic create orders",
         "user create app --secret-key secret-key",
         "policy create app --resources Topic:orders,Group:app* --actions Pub,Sub",
     ] {
-        // A node knows the first user a moment after it is ready.
         until(command, EVENT_LIMIT, async || raftmq(&cluster, command)).await?;
     }
     let clients = Client::GRPC.into_iter().chain(Client::CLASSIC);
     let signed_in = clients.map(|client| sign_in(client, &cluster, &directory));
     try_join_all(signed_in).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mqadmin_manages_users_and_policies() -> anyhow::Result<()> {
+    let directory = paths::scratch("mqadmin-users")?;
+    Client::ClassicJava.build()?;
+    let cluster = start(&directory).await?;
+    let driver = Driver::start(Client::ClassicJava, &cluster.endpoint(), &directory.join("java"))?;
+    // Each node applies a change a moment after the leader.
+    let until_lists = async |line: &str, text: &str, expected: bool| {
+        until(line, EVENT_LIMIT, async || {
+            let printed = mqadmin(&driver, "admin", line).await?;
+            ensure!(printed.contains(text) == expected, "{printed}");
+            Ok(())
+        })
+        .await
+    };
+    let until_sends = async |expected: bool| {
+        until("the policy is in force", EVENT_LIMIT, async || {
+            let sent = driver.send("producer", "orders", &["signed"], json!({})).await;
+            ensure!(sent.is_ok() == expected, "{sent:?}");
+            Ok(())
+        })
+        .await
+    };
+
+    until_lists("listUser", "\nadmin ", true).await?;
+    mqadmin(&driver, "admin", &format!("createUser -u app -p {SECRET}")).await?;
+    until_lists("listUser", "\napp ", true).await?;
+    let grant = "createAcl -s User:app -r Topic:orders -a Pub -d Allow";
+    ensure!(mqadmin(&driver, "app", grant).await.is_err(), "a user gave itself a policy");
+    mqadmin(&driver, "admin", grant).await?;
+    until_lists("getAcl -s User:app", "Topic:orders", true).await?;
+    driver.producer("producer", "orders", user(SECRET)).await?;
+    until_sends(true).await?;
+
+    mqadmin(&driver, "admin", "deleteAcl -s User:app").await?;
+    until_lists("getAcl -s User:app", "Topic:orders", false).await?;
+    until_sends(false).await?;
+    mqadmin(&driver, "admin", "deleteUser -u app").await?;
+    until_lists("listUser", "\napp ", false).await
+}
+
+/// Starts brokers with access control, the super user `admin` and the topic `orders`.
+async fn start(directory: &Path) -> anyhow::Result<Cluster> {
+    let first_user = format!("--first-user=admin:{SECRET}");
+    let options = ["--require-auth=true", &first_user];
+    let place = |name: &str| ServerSite::loopback(directory, name);
+    let cluster = Cluster::start_at(directory, Size::default(), &options, place).await?;
+    // A node knows the first user a moment after it is ready.
+    until("the topic", EVENT_LIMIT, async || raftmq(&cluster, "topic create orders")).await?;
+    Ok(cluster)
+}
+
+/// Runs a command of `mqadmin` for the whole cluster; returns what it prints.
+async fn mqadmin(driver: &Driver, user: &str, line: &str) -> anyhow::Result<String> {
+    let args = Vec::from_iter(line.split(' ').chain(["-c", "DefaultCluster"]));
+    let command = json!({ "args": args, "access_key": user, "secret_key": SECRET });
+    let answer = driver.ask("mqadmin", "mqadmin", command).await?;
+    answer["printed"].as_str().map(str::to_owned).context("it printed nothing")
 }
 
 /// Sends, receives what was sent, and gets nowhere with a wrong secret key.

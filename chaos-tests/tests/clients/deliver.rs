@@ -237,3 +237,24 @@ pub async fn higher_priorities_come_first(stage: &Stage<'_>) -> anyhow::Result<(
     }
     Ok(())
 }
+
+/// Clients of two namespaces use the same names for their topic and their group.
+pub async fn namespaces_are_kept_apart(stage: &Stage<'_>) -> anyhow::Result<()> {
+    const NAMESPACES: [&str; 2] = ["prod", "staging"];
+    let (driver, topic, group) = (stage.driver, stage.name("topic"), stage.name("group"));
+    stage.cluster.create(&NAMESPACES.map(|it| format!("{it}%{topic}")), &[]).await?;
+    for namespace in NAMESPACES {
+        let producer = stage.name(&format!("{namespace}-producer"));
+        driver.producer(&producer, &topic, json!({ "namespace": namespace })).await?;
+        driver.send(&producer, &topic, &[namespace], json!({})).await?;
+    }
+    for namespace in NAMESPACES {
+        let consumer = stage.name(&format!("{namespace}-consumer"));
+        driver.consumer(&consumer, &group, &topic, json!({ "namespace": namespace })).await?;
+        driver.until_events(&consumer, 1).await?;
+        stage.until_consumed(&format!("{namespace}%{group}")).await?;
+        let events = driver.events(&consumer);
+        ensure!(bodies(&events) == [namespace], "{namespace} got {events:?}");
+    }
+    Ok(())
+}

@@ -54,7 +54,7 @@ const MEASURED: [&str; 4] = [
 ];
 
 /// What clients do not have, or are not tested for.
-const LACKING: [(Client, &str, &[&str]); 15] = [
+const LACKING: [(Client, &str, &[&str]); 20] = [
     (Client::Rust, "no push consumer", &["failed_messages_come_again_and_end_as_dead_letters"]),
     (Client::Rust, "no push consumer", &["the_last_attempt_lets_a_message_group_go_on"]),
     (Client::Rust, "cannot change it", &["the_invisible_time_can_be_changed"]),
@@ -82,8 +82,14 @@ const LACKING: [(Client, &str, &[&str]); 15] = [
     ),
     (Client::ClassicGo, "no TLS", &["messages_go_through_tls"]),
     (Client::ClassicGo, "not tested", &["consumers_read_the_queues_that_they_choose"]),
+    (Client::Go, "not tested", &[NAMESPACES]),
+    (Client::Python, "not tested", &[NAMESPACES]),
+    (Client::Node, "not tested", &[NAMESPACES]),
+    (Client::Rust, "not tested", &[NAMESPACES]),
+    (Client::ClassicGo, "not tested", &[NAMESPACES]),
 ];
 
+const NAMESPACES: &str = "namespaces_are_kept_apart";
 const SIMPLE_LITE: &str = "a_lite_topic_that_is_out_holds_up_no_other";
 const LITE: [&str; 9] = [
     SIMPLE_LITE,
@@ -170,6 +176,7 @@ fn main() -> anyhow::Result<()> {
         produce::delayed_messages_can_be_recalled,
         produce::transactions_end_as_their_producer_says,
         deliver::tags_and_conditions_select,
+        deliver::namespaces_are_kept_apart,
         deliver::failed_messages_come_again_and_end_as_dead_letters,
         deliver::thousands_of_messages_come_once,
         produce::a_message_comes_as_it_was_sent,

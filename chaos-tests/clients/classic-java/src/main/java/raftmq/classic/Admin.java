@@ -9,6 +9,7 @@ import org.apache.commons.cli.CommandLine;
 import org.apache.commons.cli.Options;
 import org.apache.commons.cli.PosixParser;
 import org.apache.rocketmq.common.MixAll;
+import org.apache.rocketmq.remoting.RPCHook;
 import org.apache.rocketmq.tools.command.MQAdminStartup;
 import org.apache.rocketmq.tools.command.SubCommand;
 
@@ -18,7 +19,7 @@ final class Admin {
     }
 
     /** What the command prints. */
-    static synchronized String run(String nameServer, String[] args) throws Exception {
+    static synchronized String run(String nameServer, String[] args, RPCHook signing) throws Exception {
         MQAdminStartup.initCommand();
         Method find = MQAdminStartup.class.getDeclaredMethod("findSubCommand", String.class);
         find.setAccessible(true);
@@ -31,7 +32,7 @@ final class Admin {
         PrintStream before = System.out;
         System.setOut(new PrintStream(printed, true, StandardCharsets.UTF_8));
         try {
-            command.execute(line, options, null);
+            command.execute(line, options, signing);
         } finally {
             System.setOut(before);
         }

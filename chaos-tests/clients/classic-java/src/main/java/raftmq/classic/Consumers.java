@@ -71,6 +71,7 @@ final class Consumers {
                     new AllocateMessageQueueAveragely());
             consumer.setNamesrvAddr(command.get("name_server").getAsString());
             consumer.setInstanceName(id);
+            consumer.setNamespace(Main.text(command, "namespace", null));
             consumer.setUseTLS(Main.is(command, "tls"));
             consumer.setConsumeFromWhere(ConsumeFromWhere.valueOf(
                     "CONSUME_FROM_" + Main.text(command, "from", "FIRST") + "_OFFSET"));

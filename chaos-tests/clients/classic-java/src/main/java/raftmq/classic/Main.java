@@ -55,7 +55,8 @@ public final class Main {
             case "consumer" -> CLIENTS.put(id, Consumers.start(id, command));
             case "mqadmin" -> {
                 String[] args = new Gson().fromJson(command.get("args"), String[].class);
-                answer.addProperty("printed", Admin.run(command.get("name_server").getAsString(), args));
+                String nameServer = command.get("name_server").getAsString();
+                answer.addProperty("printed", Admin.run(nameServer, args, signing(command)));
             }
             case "stop" -> CLIENTS.remove(id).stop();
             default -> CLIENTS.get(id).carryOut(command, answer);

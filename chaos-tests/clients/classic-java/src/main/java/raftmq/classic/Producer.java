@@ -43,6 +43,7 @@ final class Producer implements Client {
         }
         producer.setNamesrvAddr(command.get("name_server").getAsString());
         producer.setInstanceName(id);
+        producer.setNamespace(Main.text(command, "namespace", null));
         producer.setUseTLS(Main.is(command, "tls"));
         producer.setVipChannelEnabled(Main.is(command, "vip"));
         producer.setSendMsgTimeout((int) Main.number(command, "timeout_ms", 3_000));

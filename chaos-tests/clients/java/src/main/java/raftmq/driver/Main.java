@@ -83,6 +83,9 @@ public final class Main {
             builder.setCredentialProvider(new StaticSessionCredentialsProvider(
                 text(command, "access_key"), text(command, "secret_key")));
         }
+        if (command.has("namespace")) {
+            builder.setNamespace(text(command, "namespace"));
+        }
         return builder.build();
     }
 }
