@@ -212,20 +212,14 @@ async fn page(
     let filter = request.filter.as_ref().map_or(Ok(Filter::All), Filter::try_from);
     let filter = filter.map_err(|refusal| Status::invalid_argument(refusal.to_string()))?;
     let (from, topic) = (request.from_offset.max(dead.queue.min), request.topic.clone());
+    let to = request.to_offset.unwrap_or(u64::MAX).min(dead.queue.max).max(from);
     reading(node, move |node| {
         let mut entries = Vec::new();
         let store = node.raft.store();
-        state::index_entries(
-            store,
-            dead.topic_id,
-            DEAD_LETTER_QUEUE,
-            from,
-            dead.queue.max,
-            |offset, entry| {
-                entries.push((offset, entry));
-                entries.len() <= count
-            },
-        );
+        state::index_entries(store, dead.topic_id, DEAD_LETTER_QUEUE, from, to, |offset, entry| {
+            entries.push((offset, entry));
+            entries.len() <= count
+        });
         let next_offset = match entries.len() > count {
             true => entries.pop().map(|(offset, _)| offset),
             false => None,

@@ -214,6 +214,9 @@ async fn dead_letters_are_chosen_by_topic_and_filter() {
     let red = wire::DeadLettersRequest { filter: filter("red"), ..all() };
     let answer = admin.purge_dead_letters(red).await.unwrap().into_inner();
     assert_eq!(counts(&answer), (2, 1, None));
+    let gone = wire::DeadLettersRequest { to_offset: Some(1), count: 1, ..all() };
+    let answer = admin.purge_dead_letters(gone).await.unwrap().into_inner();
+    assert_eq!(counts(&answer), (0, 0, None), "the next one does not go in its place");
     let peek = wire::PeekMessagesRequest { topic: "%DLQ%g".into(), count: 2, ..Default::default() };
     let left = admin.peek_messages(peek).await.unwrap().into_inner().messages;
     assert_eq!(ids(&left), ["b"]);

@@ -48,6 +48,10 @@ pub struct SweepArgs {
     #[arg(long, value_name = "EXPRESSION", conflicts_with = "filter")]
     sql: Option<String>,
 
+    /// Only the message at this offset, as `dlq peek` shows it; each broker group has its own offsets
+    #[arg(long)]
+    offset: Option<u64>,
+
     /// Maximum rate, such as 100/s [default: no limit]
     #[arg(long, value_parser = quantity::rate, value_name = "RATE")]
     rate: Option<u32>,
@@ -93,7 +97,11 @@ pub async fn run(
     let mut swept = SweptView::new(verb, args.group.clone(), args.execute);
     let pace = Pace { started: Instant::now(), rate: args.rate.filter(|_| args.execute) };
     let mut outcomes = Vec::new();
-    for admin in admin.by_broker_group().await {
+    let admins = admin.by_broker_group().await;
+    if args.offset.is_some() && admins.len() > 1 {
+        return Err(Failure::usage("--offset needs --broker-group: each has its own offsets"));
+    }
+    for admin in admins {
         let outcome = sweep(&admin, &args, &pace, output, &mut swept).await;
         outcomes.push((admin.broker_group().unwrap_or_default().to_owned(), outcome));
     }
@@ -110,6 +118,7 @@ async fn sweep(
     swept: &mut SweptView,
 ) -> Result<(), AdminError> {
     let Some((first, end)) = range(admin, args).await? else { return Ok(()) };
+    let (first, end) = args.offset.map_or((first, end), |at| (at, at.saturating_add(1)));
     let verb = swept.verb;
     let mut progress = Progress::new(output, end - first);
     let mut next = Some(first);
@@ -154,6 +163,7 @@ fn request(args: &SweepArgs, from_offset: u64, count: u32) -> DeadLettersRequest
         topic: args.topic.clone().unwrap_or_default(),
         filter: tags.or(sql),
         from_offset,
+        to_offset: args.offset.map(|at| at.saturating_add(1)),
         count,
         dry_run: !args.execute,
     }
