@@ -2,7 +2,7 @@
 //!
 //! With access control, a browser signs in once and then shows a cookie; programs send the keys of a user with each request,
 //! or sign it as gRPC clients do. Without access control, every user of this machine may do everything. If
-//! others can reach the port, it only shows figures to everybody.
+//! others can reach the port, directly or through a proxy, it only shows figures to everybody.
 //!
 //! Not here: which permission a request needs, and whether the user has it (`service`).
 
@@ -108,7 +108,8 @@ pub(super) fn check(
     if !node.config.require_auth {
         // A page of a stranger whose name leads to this machine says that name.
         let is_here = is_loopback(&node.config.http_listen)
-            && text(headers, header::HOST).is_none_or(is_loopback);
+            && text(headers, header::HOST).is_none_or(is_loopback)
+            && !is_forwarded(headers);
         return match is_here || request.tells_figures_only() {
             true => Ok(Access { from, request, ..Access::default() }),
             false => Err(Status::permission_denied(ONLY_FIGURES)),
@@ -125,6 +126,13 @@ pub(super) fn check(
 
 fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name)?.to_str().ok()
+}
+
+/// Whether a proxy says that it passes this request on. One on this machine may write `Host: localhost` for anybody.
+fn is_forwarded(headers: &HeaderMap) -> bool {
+    headers.keys().map(HeaderName::as_str).any(|name| {
+        name.starts_with("x-forwarded-") || ["forwarded", "via", "x-real-ip"].contains(&name)
+    })
 }
 
 /// Whether a browser makes this request for a page that did not come from here.
@@ -180,9 +188,20 @@ pub(super) async fn describe(State(console): State<Console>, parts: Parts) -> Re
         "cluster": node.config.cluster,
         "group": node.config.broker_group,
         "node_id": node.config.node_id,
+        // For the commands that the pages show.
+        "admin": admin_address(&node.config.admin_listen, &node.config.client_advertise),
+        "endpoint": node.config.client_advertise,
         "version": env!("CARGO_PKG_VERSION"),
     });
     ([(header::CONTENT_TYPE, "application/json")], session.to_string()).into_response()
+}
+
+/// Where operators reach the admin port. One that listens on all addresses is on the host that clients use.
+fn admin_address(listen: &str, client_advertise: &str) -> String {
+    match (listen.rsplit_once(':'), client_advertise.rsplit_once(':')) {
+        (Some(("0.0.0.0" | "[::]", port)), Some((host, _))) => format!("{host}:{port}"),
+        _ => listen.to_owned(),
+    }
 }
 
 #[derive(Deserialize)]
@@ -238,6 +257,12 @@ fn cookie_response(parts: &Parts, node: &Node, id: &str, age: Duration) -> Respo
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn commands_name_an_admin_port_that_can_be_reached() {
+        assert_eq!(admin_address("0.0.0.0:8083", "broker-1:8081"), "broker-1:8083");
+        assert_eq!(admin_address("127.0.0.1:8083", "broker-1:8081"), "127.0.0.1:8083");
+    }
 
     #[test]
     fn pages_of_other_sites_are_known() {

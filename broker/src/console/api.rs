@@ -76,6 +76,7 @@ const ENCODED_BYTES_MAX: usize = 8 << 20;
 /// Verb, path, method of `raftmq.v1`, and the method whose permission is needed (`service::permissions`).
 pub(super) const ROUTES: &[(&str, &str, &str, &str)] = &[
     ("GET", "/v1/overview", "Console/GetOverview", "cluster_status"),
+    ("GET", "/v1/traffic", "Console/GetTrafficHistory", "cluster_status"),
     ("GET", "/v1/cluster", "Admin/ClusterStatus", "cluster_status"),
     ("POST", "/v1/cluster/leader", "Admin/TransferLeader", "transfer_leader"),
     ("POST", "/v1/cluster/nodes", "Admin/AddNode", "add_node"),
@@ -229,7 +230,8 @@ impl Route {
                 call(AdminServer::new(service), path, message).await?
             }
             _ => {
-                let calls = Calls::new(console.clone(), access, address);
+                let is_by_hand = parts.headers.contains_key(header::ORIGIN);
+                let calls = Calls::new(console.clone(), access, address, is_by_hand);
                 let server = ConsoleServer::new(calls).max_decoding_message_size(ENCODED_BYTES_MAX);
                 call(server, path, message).await?
             }

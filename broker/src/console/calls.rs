@@ -14,6 +14,7 @@ use tonic::Status;
 use super::Console;
 use super::figures;
 use super::figures::Listing;
+use super::plot;
 use crate::admin;
 use crate::admin::limit;
 use crate::admin::reading;
@@ -54,12 +55,19 @@ pub(super) struct Calls {
     console: Console,
     access: Access,
     address: String,
+    /// A browser made the request, not a program.
+    is_by_hand: bool,
 }
 
 impl Calls {
-    pub(super) fn new(console: Console, access: Access, address: Option<SocketAddr>) -> Self {
+    pub(super) fn new(
+        console: Console,
+        access: Access,
+        address: Option<SocketAddr>,
+        is_by_hand: bool,
+    ) -> Self {
         let address = address.map_or_else(String::new, |address| address.to_string());
-        Self { console, access, address }
+        Self { console, access, address, is_by_hand }
     }
 
     fn node(&self) -> &Node {
@@ -133,6 +141,22 @@ impl wire::console_server::Console for Calls {
         }))
     }
 
+    async fn get_traffic_history(
+        &self,
+        _: Request<wire::GetTrafficHistoryRequest>,
+    ) -> Answer<wire::TrafficHistory> {
+        self.allow(Subject::default())?;
+        let samples = self.console.figures.traffic(figures::Totals::of(self.node()));
+        let drawn = reading(self.node(), move |_| {
+            let sent = samples.iter().map(|it| (it.time_ms, it.sent_per_second));
+            let received = samples.iter().map(|it| (it.time_ms, it.received_per_second));
+            let sent_svg = plot::draw(sent, &plot::COUNT, now_ms())?;
+            let received_svg = plot::draw(received, &plot::COUNT, now_ms())?;
+            Ok(wire::TrafficHistory { samples, sent_svg, received_svg })
+        });
+        drawn.await.map(Response::new)
+    }
+
     async fn page_topics(
         &self,
         request: Request<wire::PageRequest>,
@@ -174,14 +198,21 @@ impl wire::console_server::Console for Calls {
         let group_id = self.node().state.read().group(name).map(|group| group.id);
         let group_id = group_id.ok_or_else(|| admin::no_group(name))?;
         let samples = self.console.figures.lags(group_id);
-        Ok(Response::new(wire::LagHistory { samples }))
+        let drawn = reading(self.node(), move |_| {
+            let counts = samples.iter().map(|it| (it.time_ms, it.lag_count as f64));
+            let ages = samples.iter().map(|it| (it.time_ms, it.lag_ms as f64));
+            let count_svg = plot::draw(counts, &plot::COUNT, now_ms())?;
+            let age_svg = plot::draw(ages, &plot::TIME, now_ms())?;
+            Ok(wire::LagHistory { samples, count_svg, age_svg })
+        });
+        drawn.await.map(Response::new)
     }
 
     async fn list_delayed(
         &self,
         request: Request<wire::ListDelayedRequest>,
     ) -> Answer<wire::ListDelayedResponse> {
-        let wire::ListDelayedRequest { topic, count } = request.into_inner();
+        let wire::ListDelayedRequest { topic, count, after } = request.into_inner();
         // Without a name it lists those of all topics, which needs a policy for all topics.
         self.allow(Subject::topic(&topic))?;
         let count = limit("count", count, COUNT_DEFAULT, COUNT_MAX)? as usize;
@@ -193,18 +224,18 @@ impl wire::console_server::Console for Calls {
             };
             (topic_id, state.next_due_ms)
         };
+        let from = first_timer(&after, next_due_ms)?;
         let listed = reading(self.node(), move |node| {
-            let (mut found, mut looked_at, mut stopped_at_ms) = (Vec::new(), 0, None);
-            state::timers_from(node.raft.store(), next_due_ms, |timer, record, entry| {
+            let (mut found, mut looked_at, mut stopped_at) = (Vec::new(), 0, None);
+            state::timers_from_timer(node.raft.store(), &from, |timer, record, entry| {
                 // Those of compacted topics are in their queues already.
                 let waits = !record.check && record.newest.is_none();
-                let due_ms = timer.due_ms;
                 if waits && topic_id.is_none_or(|topic_id| topic_id == record.topic_id) {
                     found.push((timer, record, entry.stored_ms));
                 }
                 looked_at += 1;
                 let goes_on = found.len() < count && looked_at < TIMERS_MAX;
-                stopped_at_ms = (!goes_on).then_some(due_ms);
+                stopped_at = (!goes_on).then_some(timer);
                 goes_on
             });
             let messages = node.state.find_all(&found, |state, (timer, record, stored_ms)| {
@@ -216,7 +247,9 @@ impl wire::console_server::Console for Calls {
                     recall_handle: handle::encode_recall(record.topic_id, timer),
                 })
             });
-            Ok(wire::ListDelayedResponse { messages, stopped_at_ms })
+            let stopped_at_ms = stopped_at.map(|timer| timer.due_ms);
+            let next = stopped_at.map(|timer| handle::encode_recall(0, &timer)).unwrap_or_default();
+            Ok(wire::ListDelayedResponse { messages, stopped_at_ms, next })
         });
         listed.await.map(Response::new)
     }
@@ -237,8 +270,16 @@ impl wire::console_server::Console for Calls {
 
     async fn send(&self, request: Request<wire::SendRequest>) -> Answer<wire::SendResponse> {
         let (service, caller) = (&self.console.service, self.caller(ANSWER_WITHIN));
+        let topic = request.get_ref().topic.clone();
         let sent = grpc::console::send(service, &caller, request.into_inner()).await;
-        sent.map(Response::new).map_err(|refusal| refused(&refusal))
+        let sent = sent.map_err(|refusal| refused(&refusal));
+        // Programs would flood the audit log.
+        if self.is_by_hand {
+            let id = sent.as_ref().map_or("", |sent| sent.message_id.as_str());
+            let asked = format!("topic: {topic:.127}, message_id: {id}");
+            operator::note(&self.access, &asked, sent.as_ref().err().map(Status::message));
+        }
+        sent.map(Response::new)
     }
 
     async fn receive(
@@ -263,6 +304,19 @@ impl wire::console_server::Console for Calls {
         };
         Ok(Response::new(wire::AcknowledgeResponse { errors: outcomes.map(error).collect() }))
     }
+}
+
+/// Where a page of delayed messages begins. Nothing is due before `next_due_ms`.
+fn first_timer(after: &str, next_due_ms: u64) -> Result<wire::Timer, Status> {
+    let first = wire::Timer { due_ms: next_due_ms, ..Default::default() };
+    if after.is_empty() {
+        return Ok(first);
+    }
+    let Some((_, last)) = handle::decode_recall(after).filter(|it| it.1.due_ms < u64::MAX) else {
+        return Err(Status::invalid_argument("after must be the `next` of the page before"));
+    };
+    let next = wire::Timer { offset: last.offset.saturating_add(1), ..last };
+    Ok(if next.due_ms < next_due_ms { first } else { next })
 }
 
 fn shutting_down() -> Status {

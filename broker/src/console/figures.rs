@@ -51,11 +51,27 @@ struct Past {
 
 /// What a minute leaves behind.
 struct Sample {
-    time_ms: u64,
+    totals: Totals,
     /// Messages that had become dead letters since the group was created.
     dead_letters: u64,
     /// By group id: how many messages it had not consumed, and the age of the oldest one.
     lags: HashMap<u32, (u64, u64)>,
+}
+
+/// Messages that the broker group had ever taken and handed out at one time.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Totals {
+    time_ms: u64,
+    sent: u64,
+    received: u64,
+}
+
+impl Totals {
+    pub(super) fn of(node: &Node) -> Self {
+        let state = node.state.read();
+        let [sent, received] = state.totals(state.time_ms).map(|total| total.now);
+        Self { time_ms: now_ms(), sent, received }
+    }
 }
 
 /// Topics and groups at one time, by name.
@@ -111,7 +127,7 @@ impl Figures {
         let lag =
             |row: &&Row<wire::GroupFigures>| (row.id, (row.figures.lag_count, row.figures.lag_ms));
         let sample = Sample {
-            time_ms: now_ms(),
+            totals: Totals::of(node),
             dead_letters: copy.dead_letters,
             lags: behind.iter().take(LAGGING_MAX).map(lag).collect(),
         };
@@ -163,6 +179,22 @@ impl Figures {
         past.samples.front().map_or(0, |then| copy.dead_letters.saturating_sub(then.dead_letters))
     }
 
+    /// Messages a second from one sample to the next, and from the last one until `now`.
+    pub(super) fn traffic(&self, now: Totals) -> Vec<wire::TrafficSample> {
+        let mut totals = Vec::from_iter(self.past.lock().samples.iter().map(|it| it.totals));
+        totals.push(now);
+        let sample = |(then, now): (&Totals, &Totals)| {
+            let between = Duration::from_millis(now.time_ms.saturating_sub(then.time_ms));
+            let rate = |count: u64| count as f64 / between.as_secs_f64();
+            (between >= RATE_OVER).then(|| wire::TrafficSample {
+                time_ms: now.time_ms,
+                sent_per_second: rate(now.sent.saturating_sub(then.sent)),
+                received_per_second: rate(now.received.saturating_sub(then.received)),
+            })
+        };
+        totals.iter().zip(&totals[1..]).filter_map(sample).collect()
+    }
+
     /// How far a group was behind, the oldest first.
     pub(super) fn lags(&self, group_id: u32) -> Vec<wire::LagSample> {
         let past = self.past.lock();
@@ -173,7 +205,7 @@ impl Figures {
                 // Others were behind more, so that its lag is not known.
                 None => return None,
             };
-            Some(wire::LagSample { time_ms: sample.time_ms, lag_count, lag_ms })
+            Some(wire::LagSample { time_ms: sample.totals.time_ms, lag_count, lag_ms })
         };
         past.samples.iter().filter_map(sample).collect()
     }
@@ -247,12 +279,17 @@ fn topics(
         if topic.is_of_dead_letters() {
             dead_letters += total;
         }
-        let new = totals.get(&record.id).map_or(0, |then| total.saturating_sub(*then));
+        if !topic.is_here() {
+            return None;
+        }
+        let message_count: u64 = queues.iter().map(|queue| queue.count_from(queue.min)).sum();
+        // All messages of a new topic came since then.
+        let new = totals.get(&record.id).map_or(message_count, |then| total.saturating_sub(*then));
         let figures = wire::TopicFigures {
             name: record.name.clone(),
             message_types: record.message_types.clone(),
             queue_count: record.queue_count,
-            message_count: queues.iter().map(|queue| queue.count_from(queue.min)).sum(),
+            message_count,
             sent_per_second: new as f64 / seconds,
             group_count: consumers.get(&record.id).copied().unwrap_or_default(),
             lite_topic_count: topic.lite.len() as u64,
@@ -347,7 +384,8 @@ mod tests {
         let figures = Figures::default();
         for (time_ms, groups) in [(1, 1), (2, LAGGING_MAX as u32)] {
             let lags = (0..groups).map(|group_id| (group_id, (7, 70))).collect();
-            figures.past.lock().samples.push_back(Sample { time_ms, dead_letters: 0, lags });
+            let totals = Totals { time_ms, ..Default::default() };
+            figures.past.lock().samples.push_back(Sample { totals, dead_letters: 0, lags });
         }
         let lags = |group_id| {
             let samples = figures.lags(group_id).into_iter();
@@ -355,6 +393,19 @@ mod tests {
         };
         assert_eq!(lags(0), [(1, 7), (2, 7)]);
         assert_eq!(lags(u32::MAX), [(1, 0)]);
+    }
+
+    #[test]
+    fn traffic_is_the_average_between_samples() {
+        let figures = Figures::default();
+        let at = |seconds: u64, sent| Totals { time_ms: 1000 * seconds, sent, received: 0 };
+        for totals in [at(0, 1000), at(60, 1120)] {
+            let sample = Sample { totals, dead_letters: 0, lags: HashMap::new() };
+            figures.past.lock().samples.push_back(sample);
+        }
+        let rates = |now| Vec::from_iter(figures.traffic(now).iter().map(|it| it.sent_per_second));
+        assert_eq!(rates(at(61, 1170)), [2.0], "a second is too short");
+        assert_eq!(rates(at(70, 1170)), [2.0, 5.0]);
     }
 
     #[test]

@@ -15,6 +15,7 @@ mod api;
 mod calls;
 mod figures;
 mod openapi;
+mod plot;
 
 use std::sync::Arc;
 

@@ -805,9 +805,18 @@ pub(crate) fn timer(
 pub(crate) fn timers_from(
     store: &StateStore,
     from_ms: u64,
+    visit: impl FnMut(wire::Timer, wire::TimerRecord, IndexEntry) -> bool,
+) {
+    timers_from_timer(store, &wire::Timer { due_ms: from_ms, ..Default::default() }, visit);
+}
+
+/// The same from one timer on: very many may be due in the same millisecond.
+pub(crate) fn timers_from_timer(
+    store: &StateStore,
+    from: &wire::Timer,
     mut visit: impl FnMut(wire::Timer, wire::TimerRecord, IndexEntry) -> bool,
 ) {
-    let from = keys::timer_key(&wire::Timer { due_ms: from_ms, ..Default::default() });
+    let from = keys::timer_key(from);
     let never = keys::timer_key(&wire::Timer { due_ms: u64::MAX, ..Default::default() });
     store.scan(&from, &never, |key, value| {
         let (record, entry) = timer_record(value);

@@ -118,6 +118,9 @@ async fn a_list_of_delayed_messages_says_where_it_ends() {
     assert_eq!(first["stopped_at_ms"], first["messages"][0]["due_ms"], "{first}");
     let all = done(&cluster, 0, "GET /v1/delayed?topic=t", &Value::Null).await;
     assert!(all["messages"][1].is_object() && all["stopped_at_ms"].is_null(), "{all}");
+    let next = format!("GET /v1/delayed?topic=t&after={}", first["next"].as_str().unwrap());
+    let second = done(&cluster, 0, &next, &Value::Null).await;
+    assert_eq!((&second["messages"], &second["next"]), (&json!([all["messages"][1]]), &json!("")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -131,6 +134,11 @@ async fn without_access_control_others_see_figures_only() {
     assert_eq!(status(&cluster, "POST /v1/topics", rebound).await, 403);
     let Answer(_, _, refused) = ask(&cluster, 0, "POST /v1/topics", rebound, "").await;
     assert!(refused.to_string().contains("open it as localhost"), "{refused}");
+    for proxy in ["Forwarded: for=192.0.2.7", "X-Forwarded-For: 192.0.2.7"] {
+        let forwarded = format!("Host: localhost:8084\r\n{proxy}\r\n");
+        assert_eq!(status(&cluster, "POST /v1/topics", &forwarded).await, 403, "{proxy}");
+        assert_eq!(status(&cluster, "GET /v1/traffic", &forwarded).await, 200, "{proxy}");
+    }
     let elsewhere = "Host: localhost:8084\r\nOrigin: http://attacker.example\r\n";
     assert_eq!(status(&cluster, "POST /v1/topics", elsewhere).await, 403);
     assert_eq!(status(&cluster, "POST /v1/topics", "Host: localhost:8084\r\n").await, 200);
