@@ -2,6 +2,9 @@
 
 image: raftmq:latest
 
+# The user and group id of all pods: any but 0. null where the cluster chooses it, as OpenShift does.
+userId: 10001
+
 # Broker groups: "broker-" and letters. Each has nodes and disks of its own. One more line is one more group, and adding
 # it restarts nobody. A group can override any value of `broker`: {nodes: 5}
 groups:

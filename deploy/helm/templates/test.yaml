@@ -1,19 +1,20 @@
-# helm test: sends one message to each group, and receives it.
+# helm test: sends one message to each group, and receives it. A pod for each: --logs fails on one with several containers.
+{{- range $group, $_ := .Values.groups }}
+{{- $node := printf "%s-1" (include "raftmq.name" (dict "release" $.Release.Name "group" $group)) }}
+---
 apiVersion: v1
 kind: Pod
 metadata:
-  name: {{ .Release.Name }}-test
-  labels: {app.kubernetes.io/name: {{ .Release.Name }}, app.kubernetes.io/component: test}
+  name: {{ $.Release.Name }}-test-{{ $group }}
+  labels: {app.kubernetes.io/name: {{ $.Release.Name }}, app.kubernetes.io/component: test}
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation
 spec:
   restartPolicy: Never
-  {{- include "raftmq.pod" . | nindent 2 }}
+  {{- include "raftmq.pod" $ | nindent 2 }}
   containers:
-    {{- range $group, $_ := .Values.groups }}
-    {{- $node := printf "%s-1" (include "raftmq.name" (dict "release" $.Release.Name "group" $group)) }}
-    - name: {{ $group }}
+    - name: test
       {{- include "raftmq.container" $ | nindent 6 }}
       env:
         - {name: RAFTMQ_ADMIN, value: "{{ $node }}:8083"}
@@ -43,6 +44,6 @@ spec:
           echo "group {{ $group }} gave back what was sent"
       volumeMounts:
         - {name: security, mountPath: /security, readOnly: true}
-    {{- end }}
   volumes:
-    {{- include "raftmq.volume" . | nindent 4 }}
+    {{- include "raftmq.volume" $ | nindent 4 }}
+{{- end }}
