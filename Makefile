@@ -11,7 +11,7 @@
 # make bench-scale  the same under background load, all of it or ROWS="topics backlog"
 # make bench-peers  sends to and reads from RaftMQ and Apache RocketMQ, side by side (downloads; 20 minutes)
 # make object-store  backups and tiered storage against MinIO, with figures; RAFTMQ=path/to/raftmq builds nothing
-# make k8s-test   install into a real Kubernetes, kill and roll it under load (needs root, K8S_LAB)
+# make k8s-test   the chart in a real Kubernetes, under load; PARTS="install scale" runs some (needs root, helm, K8S_LAB)
 # make upgrade    go back to the version in OLD=path/to/raftmq and up again, under load (needs Java, Maven and Go)
 # make release    archives of this version in target/release-VERSION (docs/upgrades.md)
 
@@ -259,5 +259,5 @@ bench-peers: build build-release build-clients
 	python3 docs/bench_peers.py
 	JUDGE_SPEED=1 RAFTMQ_BIN=$(CARGO_TARGET_DIR)/release/raftmq RUST_LOG=info $(TEST) --test migrate -- --ignored --nocapture
 
-k8s-test: build-release
+k8s-test: build-release build-clients
 	deploy/k8s-test.sh

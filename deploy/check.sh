@@ -36,18 +36,5 @@ done
 # The scripts that need root and a cluster run elsewhere; here at least they parse.
 for script in "$here"/*.sh; do bash -n "$script"; done
 
-# What k8s-test.sh records, in small: it passes, and fails without its message.
-run=$rendered/run
-mkdir "$run"
-touch "$run"/{received,probe,volumes.before,volumes.after}
-printf '%s\n' '{"seq":0}' '{"seq":1,"begin_ms":10,"end_ms":12}' > "$run/sent"
-printf '%s\n' '5 killing the leader' '20 the end' > "$run/events"
-echo '{"queues":[{"max_offset":1}]}' > "$run/topic"
-echo '[{"members":[{"node_id":1,"role":"leader","membership":"voter","trouble":""}]}]' > "$run/status"
-echo '1 2' > "$run/terms"
-if said=$("$here/k8s_verdict.py" all "$run") || ! grep -q '^WRONG: 1 acknowledged' <<< "$said"; then
-    echo "a lost message passes the Kubernetes test: $said" >&2
-    exit 1
-fi
-echo '{"id":"it","body":"1"}' > "$run/received"
-quietly "$here/k8s_verdict.py" all "$run"
+# The clients of k8s-test.sh notice a lost message, and one out of order.
+python3 -B -m doctest "$here/k8s_load.py"

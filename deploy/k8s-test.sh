@@ -1,287 +1,391 @@
 #!/usr/bin/env bash
-# k8s-test.sh: installs deploy/kubernetes into a real Kubernetes, and while the official Java client
-# sends and receives inside the cluster, deletes the leader's pod, deletes the next leader's pod without a
-# grace period, kills the process of the one after that, deletes a name server's pod and rolls the whole
-# StatefulSet.
-#
-# Passes when no send failed, everything acknowledged was received and is stored once, every pod came
-# back to its own volume, and leadership moved. Needs root and the one-node Kubernetes in $K8S_LAB
+# k8s-test.sh: does what README.md says with the chart in a real Kubernetes, under load from official clients (k8s_load.py).
+# Each part installs the chart anew, with certificates and users. Needs root and the one-node Kubernetes in $K8S_LAB
 # (default: ../shared/k8s beside the checkout). Exit code 3: it cannot run here.
 #
-#   RATE=100    sends a second
-#   BINARY=     a release binary (default: the one that cargo built)
-#   KEEP=1      leave cluster and installation as they are afterwards
+#   PARTS=    which functions part_* to run, such as "install scale" (default: all)
+#   BINARY=   a release binary (default: the one that cargo built)
+#   OLD=      the binary of the version before, for the part "upgrade"
+#   HELM=     helm, if it is not in PATH
+#   KEEP=1    after a failure, leave the cluster and the clients' logs as they are
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
-repository=$(dirname "$here")
-lab=${K8S_LAB:-$repository/../shared/k8s}
-rate=${RATE:-100}
-namespace=raftmq-test
-topic=k8s-test
-binary=${BINARY:-${CARGO_TARGET_DIR:-$repository/target}/release/raftmq}
+lab=${K8S_LAB:-$here/../../shared/k8s}
+target=${CARGO_TARGET_DIR:-$here/../target}
+binary=$(realpath -m "${BINARY:-$target/release/raftmq}")
+parts=${PARTS:-install kill upgrade addresses balancer scale volume drain groups disks}
+domain=mq.example.com
+
+# helm test passes, also as another user than the image's. A second group restarts nobody.
+part_install() {
+    install --set userId=1000680000
+    helm test raftmq --timeout 5m > /dev/null
+    k exec raftmq-broker-1 -- sh -c 'echo > /tmp/file || true' 2>&1 | grep 'Read-only file system'
+    k exec raftmq-broker-1 -- sh -c 'while read -r line; do echo "$line"; done < /proc/1/status' | grep 'Uid:.1000680000'
+    local before
+    before=$(processes)
+    change --set groups.broker-b.nodes=3
+    settle
+    helm test raftmq --timeout 5m --logs | grep 'gave back'
+    same "pods and their restarts" "$before" "$(processes | grep -v broker-b)"
+}
+
+# The leader goes in three ways, a name server goes, and all brokers restart.
+part_kill() {
+    install
+    start_load
+    local way old pod container
+    for way in "delete the pod" "delete the pod without grace" "kill the process"; do
+        old=$(leader)
+        pod=raftmq-broker-$old
+        container=$(container "$pod")
+        note "$way of the leader, $pod"
+        case $way in
+            "delete the pod") k delete pod "$pod" ;;
+            # Even this pod has the time to hand over. A killed process has not.
+            *grace) k delete pod "$pod" --grace-period=1 ;;
+            *) ctr_ task kill --signal SIGKILL "$container" ;;
+        esac > /dev/null
+        await "$pod is back" is_back "$pod" "$container"
+        [ "$(leader)" != "$old" ] || fail "node $old still leads"
+        pause_for_routes
+    done
+    note "delete a name server, and restart all brokers"
+    k delete pod raftmq-namesrv-0 > /dev/null
+    k rollout restart statefulset/raftmq-broker > /dev/null
+    settle
+    end_load
+    same "failed preStop hooks" "" "$(k get events --field-selector reason=FailedPreStopHook --output name)"
+    same "messages stored" "$(awk '$1 == "java-normal" {print $3 + 0}' load.out)" \
+        "$(raftmq topic describe java-normal --output json | json 'sum(queue["max_offset"] for queue in it["queues"])')"
+}
+
+# From OLD to this version and back, at the feature level of OLD.
+part_upgrade() {
+    [ -n "$old_binary" ] || { note "SKIPPED: set OLD=path/to/raftmq"; return; }
+    local level next
+    level=$("$old_binary" broker --help | grep -A 3 -e --feature-level | grep -oP 'default: \K[0-9]+')
+    load_image "$old_binary" "$image-old"
+    install --set "image=$image-old" --set-string "broker.env.RAFTMQ_FEATURE_LEVEL=$level"
+    start_load
+    for next in "$image" "$image-old"; do
+        change --set "image=$next"
+        settle
+        same images "$next" "$(k get pods --selector app.kubernetes.io/name=raftmq \
+            --output jsonpath='{range .items[*]}{.spec.containers[0].image}{"\n"}{end}' | sort -u)"
+        pause_for_routes
+    done
+    end_load
+}
+
+# Clients outside, and an address for each node. The leader's pod goes.
+part_addresses() {
+    install --set "external.access=loadBalancers,external.domain=$domain"
+    start_load "raftmq-namesrv.$domain" 9876
+    k delete pod "raftmq-broker-$(leader)" > /dev/null
+    settle
+    end_load
+}
+
+# Clients outside, and one address for all nodes. The leader's pod goes.
+part_balancer() {
+    install --set "external.access=oneLoadBalancer,external.domain=$domain"
+    start_load "raftmq-broker.$domain" 10911
+    k delete pod "raftmq-broker-$(leader)" > /dev/null
+    settle
+    end_load
+}
+
+part_scale() {
+    install
+    start_load
+    change --set broker.nodes=5
+    raftmq cluster add-node raftmq-broker-4:8082
+    raftmq cluster add-node raftmq-broker-5:8082
+    settle
+    same voters "1 2 3 4 5" "$(voters)"
+    pause_for_routes
+    raftmq cluster remove-node 5
+    raftmq cluster remove-node 4
+    pause_for_routes
+    change --set broker.nodes=3
+    k delete pvc data-raftmq-broker-4 data-raftmq-broker-5
+    settle
+    same voters "1 2 3" "$(voters)"
+    end_load
+}
+
+# A node loses its volume. As the leader, it then has everything for a new consumer group.
+part_volume() {
+    install
+    start_load
+    raftmq topic create early > /dev/null
+    await "a message is stored" raftmq message send early "sent before the loss"
+    local container volume
+    container=$(container raftmq-broker-2) volume=$(volume)
+    k delete pvc/data-raftmq-broker-2 pod/raftmq-broker-2 --wait=false
+    await "raftmq-broker-2 is back" is_back raftmq-broker-2 "$container"
+    [ "$(volume)" != "$volume" ] || fail "it has its old volume"
+    same voters "1 2 3" "$(voters)"
+    raftmq cluster transfer-leader --to 2
+    raftmq group create late > /dev/null
+    raftmq message receive early --group late | grep "sent before the loss"
+    end_load
+}
+
+# There is no other machine, so the pods that went first stay pending, and their budgets must refuse all other evictions.
+part_drain() {
+    install
+    start_load
+    k label pods --selector app.kubernetes.io/name=raftmq "test=$namespace" > /dev/null
+    undo+=("kubectl uncordon $K8S_NODE")
+    kubectl cordon "$K8S_NODE"
+    if kubectl drain "$K8S_NODE" --ignore-daemonsets --pod-selector "test=$namespace" --timeout 40s &> drain.out; then
+        fail "all pods were evicted"
+    fi
+    grep -m 1 "raftmq-broker.*violate the pod's disruption budget" drain.out
+    same "pending pods" "broker namesrv" "$(k get pods --field-selector status.phase=Pending \
+        --output jsonpath='{.items[*].spec.containers[0].name}')"
+    kubectl uncordon "$K8S_NODE"
+    settle
+    same voters "1 2 3" "$(voters)"
+    end_load
+}
+
+# One group, three, two. The group that goes is the first, which has the topics of type fifo.
+part_groups() {
+    install
+    start_load
+    change --set groups.broker-b.nodes=3,groups.broker-c.nodes=3
+    settle
+    local group client
+    for group in broker-b broker-c; do
+        for client in $clients; do await "$client sends to $group" has_messages "$client-normal" "$group"; done
+    done
+    raftmq cluster drain-group broker-a
+    change --set groups.broker-a=null
+    k delete pvc --selector app.kubernetes.io/component=broker --timeout 10m
+    pause_for_routes
+    end_load strict
+}
+
+# Each node has a disk of its own that writes 1 MiB/s. N groups must store at least 0.8 N times as much as one.
+part_disks() {
+    local count=0 group node one rate
+    for node in 1 2 3; do make_disk "broker-a-$node"; done
+    install --set "broker.storage.class=$namespace,broker.storage.size=1Gi"
+    raftmq topic create bench > /dev/null
+    for group in broker-a broker-b broker-c; do
+        if [ $((count += 1)) -gt 1 ]; then
+            for node in 1 2 3; do make_disk "$group-$node"; done
+            change --set "groups.$group.nodes=3"
+            settle
+        fi
+        for node in 1 2 3; do limit_writes "raftmq-${group%-a}-$node"; done
+        await "$group has the topic" raftmq topic describe bench --broker-group "$group"
+        k exec raftmq-broker-1 -- raftmq bench send --body-bytes 16384 --concurrency $((count * 32)) \
+            --warmup-seconds 10 --seconds 30 --output json | tee bench.out
+        rate=$(json 'round(it["messages_per_s"])' < bench.out)
+        note "$count groups: $rate sends a second"
+        [ $((rate * 10)) -ge $((${one:=$rate} * count * 8)) ] || fail "that is too few"
+    done
+}
+
+note() { printf '%4ds  %s\n' "$SECONDS" "$*"; }
+fail() { note "FAILED: $*" >&2; exit 1; }
+same() { [ "$2" = "$3" ] || fail "$1: expected '$2', found '$3'"; }
+json() { python3 -c "import json, sys; it = json.loads(sys.stdin.readline()); print($1)"; }
+k() { kubectl --namespace "$namespace" "$@"; }
+helm() { command "${HELM:-helm}" --namespace "$namespace" "$@" 2> >(grep -v 'symbolic link' >&2); }
+raftmq() { k exec "$(k get pods --output name | grep -m 1 broker)" -- raftmq "$@"; }
+leader() { raftmq cluster status --output json | json 'it[0]["leader_id"]'; }
+voters() {
+    raftmq cluster status --output json |
+        json '*(m["node_id"] for m in it[0]["members"] if m["membership"] == "voter" and not m["trouble"])'
+}
+has_messages() {
+    raftmq topic describe "$1" --broker-group "$2" --output json | json 'any(q["max_offset"] for q in it["queues"])' | grep True
+}
+container() { k get pod "$1" --output jsonpath='{.status.containerStatuses[0].containerID}' | sed 's#.*/##'; }
+pid() { ctr_ task list | awk -v id="$(container "$1")" '$1 == id {print $2}'; }
+volume() { k get pvc data-raftmq-broker-2 --output jsonpath='{.spec.volumeName}'; }
+is_back() { [ "$(container "$1")" != "$2" ] && k wait --for condition=Ready "pod/$1" --timeout 1s; }
+processes() {
+    k get pods --selector 'app.kubernetes.io/component!=test' \
+        --output 'custom-columns=:metadata.name,:metadata.uid,:status.containerStatuses[0].restartCount' | tr -s ' '
+}
+# Clients ask for routes every 30 s, and nothing tells when they have.
+pause_for_routes() { sleep 35; }
+
+# await WHAT COMMAND...
+await() {
+    local deadline=$((SECONDS + 300))
+    until "${@:2}" &> await.out; do
+        [ $SECONDS -lt $deadline ] || fail "waited in vain until $1: $(cat await.out)"
+        sleep 1
+    done
+}
+
+load_image() {
+    "$here/image.sh" "$1" "$work/image"
+    "$lab/load-image.sh" "$work/image" "$2" --entrypoint /usr/bin/raftmq --user 10001
+}
+
+# As in README.md, but all pods fit on one small machine.
+install() {
+    kubectl create namespace "$namespace" > /dev/null
+    undo+=(uninstall)
+    "$binary" init-security "node,*.$namespace.svc,raftmq-namesrv,*.$domain" > /dev/null
+    k create secret generic raftmq-security --from-file=ca.crt=security/ca.crt --from-file=tls.crt=security/node.crt \
+        --from-file=tls.key=security/node.key --from-file=security/first-user > /dev/null
+    helm install raftmq "$here/helm" --set "image=$image,spread=preferred" \
+        --set broker.resources.requests.cpu=10m,namesrv.resources.requests.cpu=10m "$@" > /dev/null
+    settle
+}
+
+# The last pods of a group would wait for the others in vain.
+uninstall() {
+    k delete statefulsets --all --cascade=orphan
+    k delete pods --all --grace-period=1
+    kubectl delete namespace "$namespace"
+}
+
+change() {
+    note "helm upgrade $*"
+    helm upgrade raftmq "$here/helm" --reset-then-reuse-values "$@" > /dev/null
+}
+
+settle() {
+    k rollout status statefulset --selector app.kubernetes.io/name=raftmq --timeout 15m > /dev/null
+    note "all pods are ready"
+}
+
+# limit_writes POD: needs cgroup v1.
+limit_writes() {
+    local pid cgroup
+    pid=$(pid "$1")
+    cgroup=/sys/fs/cgroup/blkio$(grep -oP ':blkio:\K.*' "/proc/$pid/cgroup")
+    echo "$(stat --format %Hd:%Ld "/proc/$pid/root/data") 1048576" > "$cgroup/blkio.throttle.write_bps_device"
+}
+
+# A volume on a loop device of its own.
+make_disk() {
+    mkdir "$1"
+    truncate --size 4G "$1.img"
+    mkfs.ext4 -q -E lazy_itable_init=0,lazy_journal_init=0 "$1.img"
+    mount -o loop "$1.img" "$1"
+    # After the pods are gone.
+    undo=("umount $PWD/$1; kubectl delete pv $namespace-$1" "${undo[@]}")
+    kubectl create --filename - > /dev/null << YAML
+apiVersion: v1
+kind: PersistentVolume
+metadata: {name: $namespace-$1}
+spec:
+  storageClassName: $namespace
+  capacity: {storage: 1Gi}
+  accessModes: [ReadWriteOnce]
+  local: {path: $PWD/$1}
+  nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/hostname, operator: Exists}]}]}}
+YAML
+}
+
+# start_load [EXTERNAL_NAME CLASSIC_PORT]: the clients run from this machine's files, in the network of an idle pod.
+#
+# With a name, they are outside. The cluster IP of each Service of type LoadBalancer stands in for its external address,
+# kube-proxy for the load balancer, and a hosts file for external-dns. A firewall refuses all other addresses, and so DNS too.
+start_load() {
+    local host=${1:-raftmq-namesrv.$namespace.svc} pid
+    k exec raftmq-broker-1 -- sh -ec "
+        raftmq user create app --secret-key $namespace
+        raftmq policy create app --resources 'Topic:*,Group:*' --actions Pub,Sub
+        for client in $clients; do
+            for kind in normal fifo; do raftmq topic create \$client-\$kind --type \$kind; done
+            raftmq group create \$client-normal
+            raftmq group create \$client-fifo --fifo
+        done" > /dev/null
+    k run clients --image "$image" --stdin --attach=false --command -- sh > /dev/null
+    k wait --for condition=Ready pod/clients --timeout 5m > /dev/null
+    pid=$(pid clients)
+    cp "/proc/$pid/root/etc/resolv.conf" .
+    echo "127.0.0.1 localhost $HOSTNAME" > hosts
+    if [ $# -gt 0 ]; then
+        k get services --output jsonpath='{range .items[?(@.spec.type=="LoadBalancer")]}{.spec.clusterIP} {.metadata.annotations.external-dns\.alpha\.kubernetes\.io/hostname}{"\n"}{end}' | tee -a hosts
+        nsenter --target "$pid" --net nft "add table ip outside; add chain ip outside out { type filter hook output priority 0; };
+            add rule ip outside out ip daddr != { $(cut -d ' ' -f 1 hosts | paste -sd ,) } reject"
+    fi
+    nsenter --target "$pid" --net unshare --mount env --ignore-environment "PATH=$PATH" sh -ec \
+        'mount --bind hosts /etc/hosts; mount --bind resolv.conf /etc/resolv.conf; exec "$@"' - \
+        "$here/k8s_load.py" "$target/clients" "$host:8081" "$host:${2:-9876}" "$namespace" > load.out 2> load.err &
+    load=$!
+    until grep -qs running load.out; do
+        kill -0 $load 2> /dev/null || fail "the clients did not start"
+        sleep 1
+    done
+    note "clients send and receive"
+}
+
+# end_load [strict]
+end_load() {
+    echo "${1:-}" > stopping
+    mv stopping stop
+    local code=0
+    wait $load || code=$?
+    tail -n +2 load.out
+    [ $code = 0 ] || fail "the clients saw a fault"
+}
+
+end_part() {
+    local code=$? step
+    # The load, if it still runs. Its drivers end with it.
+    jobs -pr | xargs --no-run-if-empty kill
+    if [ $code != 0 ]; then
+        tail -n 20 load.err 2> /dev/null | cut -c 1-500 || true
+        k get pods,pvc || true
+        k get events --field-selector type=Warning | tail || true
+        if [ -n "${KEEP:-}" ]; then exit $code; fi
+    fi
+    for ((step = ${#undo[@]} - 1; step >= 0; step--)); do eval "${undo[step]}" &> /dev/null || true; done
+}
+
+finish() {
+    if [ $? != 0 ] && [ -n "${KEEP:-}" ]; then note "kept: the cluster, and $work"; return; fi
+    if [ -n "$started_lab" ]; then "$lab/down.sh" > /dev/null; fi
+    rm -rf "$work"
+}
 
 cannot() { echo "k8s-test cannot run here: $*" >&2; exit 3; }
-[ "$(id -u)" -eq 0 ] || cannot "it needs root, to start a Kubernetes"
-[ -x "$lab/up.sh" ] || cannot "no one-node Kubernetes in $lab (set K8S_LAB)"
-for tool in mvn jlink jar; do
-    command -v "$tool" > /dev/null || cannot "it needs $tool, for the official client"
-done
-[ -x "$binary" ] || cannot "no binary $binary (make k8s-test builds it)"
 
-started=$SECONDS
-work=$(mktemp -d)
-note() { printf '%4ds  %s\n' $((SECONDS - started)) "$*"; }
-k() { kubectl --namespace "$namespace" "$@"; }
+main() {
+    [ "$(id -u)" -eq 0 ] || cannot "it needs root, to start a Kubernetes"
+    [ -x "$lab/up.sh" ] || cannot "no one-node Kubernetes in $lab (set K8S_LAB)"
+    [ -x "$binary" ] && [ -d "$target/clients" ] || cannot "no $binary or $target/clients (make k8s-test builds them)"
+    for part in $parts; do declare -F "part_$part" > /dev/null || cannot "there is no part $part"; done
+    # KUBECONFIG, PATH, K8S_NODE, and ctr_ for the lab's containers.
+    # shellcheck source=/dev/null
+    . "$lab/env.sh"
+    type -P "${HELM:-helm}" > /dev/null || cannot "it needs helm (set HELM)"
 
-diagnose() {
-    k get pods,pvc --output wide || true
-    k get events --sort-by=.lastTimestamp | tail -25 || true
-    for pod in raftmq-broker-{1,2,3}; do
-        echo "--- $pod"
-        k logs "$pod" --tail 30 || true
-    done
-    k logs client --all-containers --tail 30 || true
-    for container in produce consume; do
-        echo "--- the client's own log: $container"
-        k exec client --container "$container" -- sh -c "tail -n 30 /logs/$container/*.log" || true
-    done
-}
-failed() { note "FAILED: $*"; diagnose; exit 1; }
-
-# Deletes only what this test made: the cluster stays if it was there before.
-finish() {
-    local code=$?
-    if [ -n "${KEEP:-}" ]; then
-        note "kept: namespace $namespace, files in $work"
-    elif [ "$cluster_was_up" = yes ]; then
-        kubectl delete namespace "$namespace" --wait=false > /dev/null 2>&1 || true
-        rm -rf "$work"
-    else
-        "$lab/down.sh" > /dev/null 2>&1 || true
-        rm -rf "$work"
+    clients="java go classic-java classic-go" old_binary=${OLD:+$(realpath "$OLD")} target=$(realpath "$target")
+    # A tag for each run: pods with the image of an earlier run would prove nothing.
+    work=$(mktemp -d) image=raftmq:test-$$-$(date +%s) started_lab=
+    trap finish EXIT
+    if ! kubectl get --raw /readyz &> /dev/null; then
+        started_lab=yes
+        "$lab/up.sh"
     fi
-    exit "$code"
-}
-
-# The lab's own settings: KUBECONFIG, PATH, and ctr_ for its containers.
-# shellcheck source=/dev/null
-. "$lab/env.sh"
-cluster_was_up=no
-if kubectl get --raw /readyz > /dev/null 2>&1; then cluster_was_up=yes; fi
-trap finish EXIT
-
-note "building the client"
-DRIVER_OUT="$work/driver" "$repository/chaos-tests/clients/driver.sh" build java
-
-# Not one that is up: up.sh writes the proxy's configuration anew, at which the running proxy ends.
-if [ "$cluster_was_up" = no ]; then
-    note "starting Kubernetes"
-    "$lab/up.sh" > "$work/up.log" 2>&1 || { cat "$work/up.log"; exit 1; }
-fi
-
-# A tag of its own for each run: pods of an earlier run's image would prove nothing.
-tag=test-$(date +%s)
-"$here/image.sh" "$binary" "$work/image"
-"$lab/load-image.sh" "$work/image" "raftmq:$tag" --entrypoint /usr/bin/raftmq --user 10001
-
-"$here/client-image.sh" "$work/driver" "$work/client"
-"$lab/load-image.sh" "$work/client" "raftmq-client:$tag"
-
-note "installing"
-kubectl delete namespace "$namespace" --ignore-not-found > /dev/null
-kubectl create namespace "$namespace" > /dev/null
-for file in "$here"/kubernetes/*.yaml; do
-    sed "s#image: raftmq:latest#image: raftmq:$tag#" "$file" | k apply --filename - > /dev/null
-done
-k rollout status statefulset/raftmq-broker --timeout 300s > /dev/null || failed "brokers not ready"
-k rollout status statefulset/raftmq-namesrv --timeout 120s > /dev/null || failed "name servers not ready"
-note "ready"
-
-operator() { k exec raftmq-broker-1 --container broker -- raftmq "$@"; }
-# Any pod may be the one that is away just now.
-ask() {
-    local pod
-    for pod in raftmq-broker-{1,2,3}; do
-        if k exec "$pod" --container broker -- raftmq "$@" 2> "$work/ask.log"; then return 0; fi
-    done
-    cat "$work/ask.log" >&2
-    return 1
-}
-leader() {
-    ask cluster status --output json \
-        | python3 -c 'import json,sys; print(json.load(sys.stdin)[0]["leader_id"])'
-}
-term() {
-    ask cluster status --output json | python3 -c '
-import json, sys
-print(max(m["term"] for m in json.load(sys.stdin)[0]["members"]))'
-}
-# The claim's volume, and the mark that this test wrote onto it.
-volumes() {
-    local node
-    for node in 1 2 3; do
-        printf '%s %s %s\n' "raftmq-broker-$node" \
-            "$(k get pvc "data-raftmq-broker-$node" --output jsonpath='{.spec.volumeName}')" \
-            "$(k exec "raftmq-broker-$node" --container broker -- \
-                sh -c 'read -r mark < /data/k8s-test && echo "$mark"')"
+    load_image "$binary" "$image"
+    for part in $parts; do
+        (
+            SECONDS=0 namespace=raftmq-$part-$$ undo=()
+            echo "=== $part"
+            mkdir "$work/$part"
+            cd "$work/$part"
+            trap end_part EXIT
+            "part_$part"
+            note "$part is done"
+        )
     done
 }
 
-operator topic create "$topic" > /dev/null
-operator topic create "$topic-probe" > /dev/null
-operator group create "$topic" > /dev/null
-for node in 1 2 3; do
-    k exec "raftmq-broker-$node" --container broker -- sh -c "echo $tag-$node > /data/k8s-test"
-done
-volumes > "$work/volumes.before"
-term_before=$(term)
-
-# A shell tells each driver what to do, ten sends at a time (chaos-tests/clients/README.md). Answers go to a file
-# in the pod, as do the client's own logs. The shell stays, so that they can be read.
-client='"id":"it","name_server":"raftmq-namesrv:8081","group":"'$topic'","topic":"'$topic'"'
-pause=$(python3 -c "print(10 / $rate)")
-cat > "$work/client.yaml" <<YAML
-apiVersion: v1
-kind: Pod
-metadata: {name: client}
-spec:
-  restartPolicy: Never
-  terminationGracePeriodSeconds: 1
-  securityContext: {runAsUser: 10002, runAsGroup: 10002, fsGroup: 10002}
-  containers:
-    - name: produce
-      image: raftmq-client:$tag
-      imagePullPolicy: IfNotPresent
-      env: [{name: LOGS, value: /logs/produce}]
-      command:
-        - sh
-        - -c
-        - |
-          {
-            echo '{"seq":0,"do":"producer",$client}'
-            until [ -s /logs/sent ]; do sleep 1; done
-            number=0
-            until [ -e /logs/stop ]; do
-              number=\$((number + 1))
-              printf '{"seq":%d,"do":"send",$client,"bodies":["%d"]}\n' \$number \$number
-              [ \$((number % 10)) -ne 0 ] || sleep $pause
-            done
-            # The driver ends with its input, whatever is under way.
-            until [ \$(wc -l < /logs/sent) -gt \$number ]; do sleep 1; done
-          } | driver > /logs/sent
-          echo > /logs/ended
-          sleep 7200
-      volumeMounts: [{name: logs, mountPath: /logs}, {name: tmp, mountPath: /tmp}]
-    - name: consume
-      image: raftmq-client:$tag
-      imagePullPolicy: IfNotPresent
-      env: [{name: LOGS, value: /logs/consume}]
-      command:
-        - sh
-        - -c
-        - |
-          {
-            echo '{"seq":0,"do":"consumer","kind":"push",$client}'
-            sleep 7200
-          } | driver > /logs/received
-      volumeMounts: [{name: logs, mountPath: /logs}, {name: tmp, mountPath: /tmp}]
-    # Beside the client, whose retries and pauses are its own: how long the servers themselves took. It
-    # is reported, not judged.
-    - name: probe
-      image: raftmq:$tag
-      imagePullPolicy: IfNotPresent
-      args: [bench, send, --endpoint, "raftmq-namesrv:8081", --topic, $topic-probe, --rate, "20", --seconds, "90", --output, json]
-  volumes: [{name: logs, emptyDir: {}}, {name: tmp, emptyDir: {}}]
-YAML
-k apply --filename "$work/client.yaml" > /dev/null
-k wait --for=condition=Ready pod/client --timeout 120s > /dev/null || failed "the client did not start"
-fetch() { k exec client --container produce -- cat "/logs/$1" > "$work/$1"; }
-waiting=$SECONDS
-until fetch sent && grep -q message_id "$work/sent"; do
-    [ $((SECONDS - waiting)) -lt 120 ] || failed "no message was sent"
-    sleep 1
-done
-note "an official client sends $rate a second and receives"
-sleep 10
-
-# now_ms of this machine is that of the pods: one kernel.
-mark() { printf '%s %s\n' "$(date +%s%3N)" "$*" >> "$work/events"; note "$*"; }
-container() { k get pod "$1" --output jsonpath='{.status.containerStatuses[0].containerID}'; }
-await_pod() { # another container runs in it and is ready
-    local pod=$1 old=$2
-    until [ "$(container "$pod" 2> /dev/null)" != "$old" ] \
-        && k wait --for=condition=Ready "pod/$pod" --timeout 5s > /dev/null 2>&1; do
-        sleep 1
-        [ $((SECONDS - waiting)) -lt 240 ] || failed "$pod did not come back"
-    done
-}
-
-# A pod that is deleted without grace still gets a second for its preStop hook and two after SIGTERM,
-# enough to hand over. A process that is killed, as by the kernel when memory runs out, hands nothing over.
-for way in "deleting the pod" "deleting the pod without grace" "killing the process"; do
-    old_leader=$(leader)
-    pod=raftmq-broker-$old_leader
-    old=$(container "$pod")
-    mark "$way of the leader, $pod"
-    case $way in
-        "killing the process") ctr_ task kill --signal SIGKILL "${old#containerd://}" ;;
-        "deleting the pod") k delete pod "$pod" --wait=false ;;
-        *) k delete pod "$pod" --wait=false --grace-period=0 --force ;;
-    esac > /dev/null 2> "$work/delete.log" || { cat "$work/delete.log"; failed "it did not go"; }
-    waiting=$SECONDS
-    until new_leader=$(leader) && [ "$new_leader" != 0 ] && [ "$new_leader" != "$old_leader" ]; do
-        [ $((SECONDS - waiting)) -lt 60 ] || failed "leadership stayed at node $old_leader"
-        sleep 0.5
-    done
-    note "node $new_leader leads"
-    await_pod "$pod" "$old"
-    note "$pod is back"
-    sleep 10
-done
-
-mark "deleting a name server's pod"
-k delete pod raftmq-namesrv-0 --wait=false > /dev/null
-sleep 5
-
-mark "rolling the StatefulSet"
-k rollout restart statefulset/raftmq-broker > /dev/null
-k rollout status statefulset/raftmq-broker --timeout 600s > /dev/null || failed "the roll did not end"
-mark "rolled"
-sleep 10
-
-k exec client --container produce -- sh -c 'echo > /logs/stop'
-waiting=$SECONDS
-until fetch ended 2> /dev/null; do
-    [ $((SECONDS - waiting)) -lt 60 ] || failed "the producer did not end"
-    sleep 1
-done
-mark "the producer has ended"
-# What is in flight at a consumer that was cut off comes back after its invisible time of 30 s.
-waiting=$SECONDS
-fetch sent
-while fetch received; do
-    if "$here/k8s_verdict.py" missing "$work" > /dev/null; then break; fi
-    [ $((SECONDS - waiting)) -lt 120 ] || break
-    sleep 2
-done
-
-# The three replicas' own word on what is stored, and that they agree.
-ask topic describe "$topic" --output json > "$work/topic"
-ask cluster status --output json > "$work/status"
-volumes > "$work/volumes.after"
-echo "$term_before $(term)" > "$work/terms"
-ask cluster status
-k get events --field-selector reason=FailedPreStopHook > "$work/hooks" 2> /dev/null || true
-if grep -q FailedPreStopHook "$work/hooks"; then failed "a preStop hook failed"; fi
-
-# Its last line is the result.
-waiting=$SECONDS
-until [ -n "$(k get pod client --output \
-    jsonpath='{.status.containerStatuses[?(@.name=="probe")].state.terminated.reason}')" ]; do
-    [ $((SECONDS - waiting)) -lt 60 ] || failed "the probe did not end"
-    sleep 1
-done
-k logs client --container probe --tail 1 > "$work/probe"
-"$here/k8s_verdict.py" all "$work" || failed "see above"
-note "passed"
+main; exit

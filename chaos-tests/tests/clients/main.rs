@@ -295,16 +295,13 @@ async fn warm_up(cluster: &Cluster, driver: &Driver) -> anyhow::Result<()> {
     let topic = format!("first-{}", driver.client.name());
     cluster.create(std::slice::from_ref(&topic), &[]).await?;
     let mut attempt = 0;
-    let sent = until("a first message", EVENT_LIMIT, async || {
+    until("a first message", EVENT_LIMIT, async || {
         attempt += 1;
         let producer = format!("{topic}-{attempt}");
         driver.producer(&producer, &topic, json!({})).await?;
         driver.send(&producer, &topic, &["first"], json!({})).await
     })
     .await?;
-    // Only deploy/k8s_verdict.py reads these.
-    let has_times = sent["begin_ms"].is_u64() && sent["end_ms"].is_u64();
-    ensure!(has_times || driver.client != Client::Java, "no times in {sent}");
     Ok(())
 }
 

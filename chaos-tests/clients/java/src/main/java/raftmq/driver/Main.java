@@ -37,13 +37,11 @@ public final class Main {
     private static void answer(JsonObject command) {
         JsonObject answer = new JsonObject();
         answer.add("seq", command.get("seq"));
-        answer.addProperty("begin_ms", System.currentTimeMillis());
         try {
             carryOut(command, answer);
         } catch (Throwable error) {
             answer.addProperty("error", describe(error));
         }
-        answer.addProperty("end_ms", System.currentTimeMillis());
         write(answer);
     }
 
