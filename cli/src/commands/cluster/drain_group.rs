@@ -151,7 +151,11 @@ fn waits_for(left: &DrainView) -> String {
     }
     match &left.next_due {
         Some(time) => format!("a delayed message or a transaction is due at {time}"),
-        None => "clients may not know the new routes yet".to_owned(),
+        None => format!(
+            "clients may not know the new routes yet. If this takes longer than {} s, pause the producers that still send \
+             here: the gRPC clients for Go, Rust and C++ do",
+            2 * QUIET.as_secs()
+        ),
     }
 }
 
