@@ -130,6 +130,11 @@ fn a_group_grows_and_shrinks_under_load() {
     let before = term(&cluster);
     std::thread::sleep(Duration::from_secs(2));
     assert_eq!(term(&cluster), before, "removed nodes disturb nobody");
+
+    // Also after the leader has changed.
+    let next = if cluster.nodes[cluster.leader()].id == 4 { 5 } else { 4 };
+    cluster.ok(&format!("cluster transfer-leader --to {next}"));
+    cluster.send(1);
 }
 
 #[test]

@@ -137,6 +137,7 @@ pub(super) async fn belong(member: Arc<Member>) {
         } else {
             let leadership = ask_peers(&member, &mut clock).await;
             *member.told_leadership.lock() = leadership;
+            member.was_told.notify_one();
             if started.elapsed() < EAGER { ASK_INTERVAL } else { LOOK_INTERVAL }
         };
         tokio::time::sleep(pause).await;

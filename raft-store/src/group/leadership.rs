@@ -89,7 +89,12 @@ pub(super) fn watch(member: Arc<Member>) -> watch::Receiver<Leadership> {
                 Leadership::Local { .. } | Leadership::Remote { .. } => Duration::MAX,
             };
             let changed = tokio::time::timeout(wait_max, WatchReceiver::changed(&mut metrics));
-            if sender.is_closed() || matches!(changed.await, Ok(Err(_))) {
+            let has_ended = tokio::select! {
+                biased;
+                changed = changed => matches!(changed, Ok(Err(_))),
+                () = member.was_told.notified() => false,
+            };
+            if has_ended || sender.is_closed() {
                 return;
             }
         }

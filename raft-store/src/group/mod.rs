@@ -273,6 +273,8 @@ pub(crate) struct Member {
     furthest_end: Mutex<Option<LogPosition>>,
     /// Who leads, as the others say, while this node does not belong to the group.
     told_leadership: Mutex<Leadership>,
+    /// Wakes the task that publishes who leads when that was told: Raft's metrics of a removed node no longer change.
+    was_told: tokio::sync::Notify,
     /// What operators should look at, by who found it.
     trouble: Mutex<BTreeMap<String, String>>,
     /// Why this node must not run.
@@ -448,6 +450,7 @@ impl RaftGroup {
             heard_leader: Mutex::default(),
             furthest_end: Mutex::default(),
             told_leadership: Mutex::default(),
+            was_told: tokio::sync::Notify::new(),
             trouble: Mutex::default(),
             refused,
             hand_overs: Mutex::default(),
