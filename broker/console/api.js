@@ -36,8 +36,8 @@ export function get(url, fields = {}) {
   return request('GET', query ? `${url}?${query}` : url);
 }
 
-/** The same for messages: at most `count`, and fewer if they are too large for one answer. */
-export const getMessages = (url, fields, count) => get(url, { ...fields, count }).catch((error) => {
+/** The same for messages: at most `count`, and fewer if they are too large for one answer. Adds the `count` that it came to. */
+export const getMessages = (url, fields, count) => get(url, { ...fields, count }).then((answer) => ({ ...answer, count }), (error) => {
   if (error.status !== 429 || count === 1) throw error;
   return getMessages(url, fields, Math.floor(count / 2));
 });

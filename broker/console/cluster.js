@@ -1,11 +1,12 @@
 // Nodes; users and what they may do.
 
 import { change, get, path } from './api.js';
-import { leader, spare } from './overview.js';
+import { health, leader, troubles } from './overview.js';
 import { action, ask, askToDelete, bytes, command, commandHere, h, live, number, option, table } from './view.js';
 import { t } from './words.js';
 
 const ASK_AGAIN_MS = 500;
+const REMOVED_WITHIN_MS = 60_000;
 const pause = () => new Promise((resolve) => setTimeout(resolve, ASK_AGAIN_MS));
 
 function handOver(node) {
@@ -36,34 +37,41 @@ function add(replaced) {
   });
 }
 
-const remove = (node) => askToDelete(t('Remove the node'), node.broker_name, commandHere('cluster', 'remove-node', node.node_id), async () => {
+const remove = (node) => askToDelete(t('Remove the node'), node.broker_name, commandHere('cluster', 'remove-node', node.node_id), async (say) => {
   await change('DELETE', path`v1/cluster/nodes/${node.node_id}`);
-  const isThere = () => change('DELETE', path`v1/cluster/nodes/${node.node_id}`).then(() => true, (error) => {
-    // A leader hands over before it goes.
-    if (![404, 503].includes(error.status)) throw error;
-    return error.status === 503;
-  });
-  while (await isThere()) await pause();
+  // The node of this console lists itself also when it is no member.
+  const isThere = async () => (await get('v1/cluster')).members.some((it) => it.node_id === node.node_id && it.peer_address && it.status?.membership !== 'none');
+  const until = Date.now() + REMOVED_WITHIN_MS;
+  while (say(t('The node is leaving. The cluster goes on with this when you leave the page.')) && await isThere()) {
+    if (Date.now() > until) throw new Error(t('The node has not left yet. The cluster goes on with this: look at the list of nodes.'));
+    await pause();
+  }
 });
+
+const ROLES = { leader: t('leader'), follower: t('follower'), candidate: t('candidate'), learner: t('learner') };
+
+function role({ status, leaving, replaces }) {
+  const remark = (leaving && t('leaving')) || (replaces && t('replaces node {0}', replaces)) || (status?.membership === 'none' && t('no member'));
+  return [ROLES[status?.role] ?? '–', remark ? h('small', {}, remark) : null];
+}
 
 export function nodes() {
   const draw = (cluster) => {
     const leads = leader(cluster);
     const row = (node) => {
       const { status } = node;
-      const trouble = node.unreachable || status?.trouble;
+      const wrong = troubles(node, cluster).map(([text, advice]) => h('div', { class: 'bad' }, text, h('small', {}, advice)));
       return [
-        node.broker_name, status ? `${status.role}, ${status.membership}` : '–', node.peer_address, node === leads ? '–' : number(node.lag_entries),
+        [node.broker_name, h('small', {}, node.peer_address)], role(node), wrong.length ? wrong : t('none'), node === leads ? '–' : number(node.lag_entries),
         status ? `${bytes(status.disk_free_bytes)} / ${bytes(status.disk_total_bytes)}` : '–', status ? bytes(status.log_bytes) : '–', status?.version,
-        trouble ? h('span', { class: 'bad' }, trouble) : t('none'),
         [node !== leads && status?.membership === 'voter' && action(t('Make leader'), () => handOver(node), node.broker_name), ' ',
           action(t('Replace'), () => add(node), node.broker_name), ' ', action(t('Remove'), () => remove(node), node.broker_name)],
       ];
     };
-    const failures = spare(cluster);
+    const { isWhole, text } = health(cluster);
     return [
-      h('p', { class: failures < 0 ? 'bad' : 'good' }, failures < 0 ? t('too few nodes answer') : t('{0} of {1} nodes may fail', failures, cluster.voter_count)),
-      table(t('Nodes'), [t('Node'), t('Role'), t('Peer port'), `>${t('Entries behind')}`, `>${t('Disk free')}`, `>${t('Log')}`, t('Version'), t('Trouble'), ''], cluster.members.map(row), t('None.')),
+      h('p', { class: isWhole ? 'good' : 'bad' }, text),
+      table(t('Nodes'), [t('Node'), t('Role'), t('Trouble'), `>${t('Entries behind')}`, `>${t('Disk free')}`, `>${t('Log')}`, t('Version'), ''], cluster.members.map(row), t('None.')),
     ];
   };
   return [h('h1', {}, t('Nodes')), action(t('Add a node'), () => add()), live(() => get('v1/cluster'), draw).box];
@@ -82,6 +90,19 @@ function createUser() {
     },
     typed: ({ name, key, is_super }) => command('user', 'create', name || 'NAME', '--secret-key', key, ...(is_super ? ['--super'] : [])),
     run: async ({ name, key, is_super }) => void await change('POST', 'v1/users', { name, secret: { key }, is_super: is_super === 'on' }),
+  });
+}
+
+function updateUser(user) {
+  ask({
+    title: t('Change the user'),
+    about: user.name,
+    fields: {
+      key: { label: t('New secret key; empty: it stays'), minlength: 6, optional: true, autocomplete: 'off' },
+      is_super: { label: t('May do everything'), type: 'checkbox', value: user.is_super },
+    },
+    typed: ({ key, is_super }) => command('user', 'update', user.name, ...option('--secret-key', key), '--super', is_super === 'on'),
+    run: async ({ key, is_super }) => void await change('PATCH', path`v1/users/${user.name}`, { secret: key && { key }, is_super: is_super === 'on' }),
   });
 }
 
@@ -130,7 +151,7 @@ export function users() {
     it.source_ips.length > 0 && ` (${it.source_ips.join(', ')})`, ' ', action(t('Delete'), () => removePolicy(user, it), `${user.name}, ${it.resource}`));
   const row = (user) => [
     user.name, user.is_super ? t('everything') : user.policies.map((it) => policy(user, it)), user.disabled ? t('disabled') : t('enabled'),
-    [action(t('Add a policy'), () => addPolicy(user), user.name), ' ',
+    [action(t('Add a policy'), () => addPolicy(user), user.name), ' ', action(t('Change'), () => updateUser(user), user.name), ' ',
       action(user.disabled ? t('Enable') : t('Disable'), () => disable(user), user.name), ' ', action(t('Delete'), () => removeUser(user.name), user.name)],
   ];
   return [

@@ -1,7 +1,7 @@
 // Consumer groups: the list, and one of them.
 
 import { change, get, path } from './api.js';
-import { action, ask, askToDelete, command, commandHere, duration, figures, h, link, live, number, option, pages, plot, ROWS_MAX, table } from './view.js';
+import { action, ask, askToDelete, command, commandHere, duration, figures, h, link, live, note, number, option, pages, plots, rate, ROWS_MAX, table } from './view.js';
 import { t } from './words.js';
 
 function create() {
@@ -27,8 +27,8 @@ function limits(group) {
       rate: { label: t('Messages that may be received each second; 0: no limit'), type: 'number', min: 0, value: group.receive_rate_max },
       attempts: { label: t('Deliveries before a message becomes a dead letter'), type: 'number', min: 1, max: 1000, value: group.max_attempts },
     },
-    typed: ({ rate, attempts }) => command('group', 'update', group.name, '--receive-rate', rate, '--max-attempts', attempts),
-    run: async ({ rate, attempts }) => void await change('PATCH', path`v1/groups/${group.name}`, { receive_rate_max: Number(rate), max_attempts: Number(attempts) }),
+    typed: (values) => command('group', 'update', group.name, '--receive-rate', values.rate, '--max-attempts', values.attempts),
+    run: async (values) => void await change('PATCH', path`v1/groups/${group.name}`, { receive_rate_max: Number(values.rate), max_attempts: Number(values.attempts) }),
   });
 }
 
@@ -75,17 +75,19 @@ const remove = (name) => askToDelete(t('Delete the consumer group'), name, comma
 const behind = (queue) => queue.ready_count + queue.inflight_count + queue.held_count;
 
 function one(name) {
-  const draw = ([{ group, progress, clients, filters, refused }, { samples }]) => {
+  // A follower learns of a new group a moment after it was created.
+  const past = () => get(path`v1/groups/${name}/lag`).catch(() => ({ samples: [] }));
+  const summary = ({ group, progress, clients, filters, refused, expired }) => {
     const topics = [...new Set(progress.map((queue) => queue.topic))];
     const several = filters.filter(({ expressions }) => expressions.length > 1);
     const total = progress.reduce((sum, queue) => sum + behind(queue), 0);
-    // Of more than a table shows, those with the highest lag.
-    if (progress.length > ROWS_MAX) progress.sort((one, other) => behind(other) - behind(one));
     return [
-      refused && h('div', { class: 'note bad' }, h('p', {}, refused)),
-      total > 0 && !clients.some((client) => client.alive) && h('div', { class: 'note bad' }, h('p', {}, t('Messages wait and no consumer is connected.'))),
-      several.map(({ topic, expressions }) => h('div', { class: 'note' },
-        h('p', {}, t('Members receive from {0} with different filters: {1}', topic, expressions.join(', '))))),
+      refused && note(refused, 'bad'),
+      total > 0 && !clients.some((client) => client.alive) && note(t('Messages wait and no consumer is connected.'), 'bad'),
+      expired.map(({ topic, count, last_ms_ago }) => note([
+        t('{0} messages of {1} were deleted before this group consumed them, the last {2} ago.', number(count), topic, duration(last_ms_ago)), ' ',
+        link(t('Keep them longer'), 'topics', topic)], 'bad')),
+      several.map(({ topic, expressions }) => note(t('Members receive from {0} with different filters: {1}', topic, expressions.join(', ')))),
       h('p', { class: 'row' }, topics.length > 0 && action(t('Reset offsets'), () => reset(name, topics)),
         action(t('Change the limits'), () => limits(group)), link(t('Dead letters'), 'dead-letters', name),
         action(t('Delete the consumer group'), () => remove(name))),
@@ -93,14 +95,14 @@ function one(name) {
         [t('Lag')]: number(total),
         [t('Oldest message')]: duration(progress.reduce((most, queue) => Math.max(most, queue.lag_ms), 0)),
         [t('Deliveries of a message')]: t('at most {0}', group.max_attempts),
-        [t('Limit')]: group.receive_rate_max ? t('{0}/s', number(group.receive_rate_max)) : '–',
+        [t('Limit')]: group.receive_rate_max ? rate(group.receive_rate_max) : '–',
       }),
-      samples.length > 1 && [
-        h('h2', {}, t('The last hour')),
-        h('div', { class: 'plots' },
-          plot(t('Lag'), samples.map((sample) => sample.lag_count), number),
-          plot(t('Oldest message'), samples.map((sample) => sample.lag_ms), duration)),
-      ],
+    ];
+  };
+  const details = ({ progress, clients }) => {
+    // Of more than a table shows, those with the highest lag.
+    if (progress.length > ROWS_MAX) progress.sort((one, other) => behind(other) - behind(one));
+    return [
       h('h2', {}, t('Members')),
       table(t('Members'), [t('Client'), t('Address'), t('Language'), t('Version'), t('Kind'), `>${t('In flight')}`, t('Last seen')],
         clients.map((client) => [client.client_id, client.address, client.language, client.version, client.client_type, number(client.kept_count),
@@ -113,10 +115,14 @@ function one(name) {
         t('It has received from no topic yet.')),
     ];
   };
-  // A follower learns of a new group a moment after it was created.
-  const past = () => get(path`v1/groups/${name}/lag`).catch(() => ({ samples: [] }));
-  const load = () => Promise.all([get(path`v1/groups/${name}`), past()]);
-  return [h('h1', {}, name), live(load, draw).box];
+  // Both parts ask at the same moments, and share the answer.
+  let asking;
+  const load = () => (asking ??= get(path`v1/groups/${name}`).finally(() => { asking = undefined; }));
+  return [
+    h('h1', {}, name), live(load, summary).box,
+    plots(past, [t('Lag'), 'count_svg', 'lag_count', number], [t('Oldest message'), 'age_svg', 'lag_ms', duration]),
+    live(() => load().catch(() => null), (answer) => answer && details(answer)).box,
+  ];
 }
 
 export function groups([name]) {

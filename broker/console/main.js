@@ -7,7 +7,7 @@ import { messages } from './messages.js';
 import { overview } from './overview.js';
 import { reference } from './reference.js';
 import { topics } from './topics.js';
-import { h, problem, session } from './view.js';
+import { h, note, problem, RETRY_MS, session } from './view.js';
 import { deadLetters, waiting } from './waiting.js';
 import { chooseLanguage, language, t } from './words.js';
 
@@ -63,8 +63,8 @@ function frame() {
       h('strong', {}, session.cluster), h('nav', { 'aria-label': t('Pages') }, pages),
       session.user && h('span', {}, session.user, ' ', h('button', { type: 'button', onclick: signOut }, t('Sign out'))),
       h('button', { type: 'button', lang: other[0], onclick: () => chooseLanguage(other[0]) }, other[1])),
-    session.may_change ? '' : h('div', { class: 'note' },
-      h('p', {}, t('Access control is off, so this console only shows figures. Set require_auth = true to look at messages and change things here. If only this machine can reach the port, open it as localhost.'))),
+    session.may_change ? '' : note(
+      t('Access control is off, so this console only shows figures. Set require_auth = true to look at messages and change things here. If only this machine can reach the port, open it as localhost.')),
     told, main);
 }
 
@@ -104,5 +104,10 @@ addEventListener('hashchange', () => {
 });
 addEventListener('signed-out', signIn);
 addEventListener('changed', ({ detail: missing }) => told.replaceChildren(...(missing.length
-  ? [h('div', { class: 'note' }, h('p', {}, t('Not reached: {0}. They apply the change later.', missing.join(', '))))] : [])));
-start().catch((error) => (error.status === 401 ? signIn() : document.body.replaceChildren(problem(error))));
+  ? [note(t('Not reached: {0}. They apply the change later.', missing.join(', ')))] : [])));
+const open = () => start().catch((error) => {
+  if (error.status === 401) return signIn();
+  document.body.replaceChildren(h('main', {}, problem(error)));
+  if (!(error.status < 500)) setTimeout(open, RETRY_MS);
+});
+open();

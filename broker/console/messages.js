@@ -1,10 +1,12 @@
 // Messages: found by id, key or time, what they hold, and what happened to them.
 
 import { get, getMessages, path } from './api.js';
-import { command, h, link, number, option, problem, time } from './view.js';
+import { command, copyable, growing, h, link, note, number, option, problem, time } from './view.js';
 import { t } from './words.js';
 
-const COUNT = 20;
+export const COUNT = 20;
+/** Messages in one answer of the broker. */
+export const COUNT_MAX = 100;
 /** Bytes of a body that are shown at first: browsers take seconds for some megabytes. */
 const SHOWN_MAX = 50_000;
 
@@ -96,13 +98,31 @@ const EVENTS = {
   OFFSET_RESET: t('offsets reset'),
 };
 
+/** How the last delivery of a dead letter ended. Consumers tell the broker no error text. */
+const ENDS = {
+  INVISIBLE_CHANGED: t('The consumer asked for a retry or for more time, and none was left.'),
+  RELEASED: t('The consumer went away without an answer.'),
+  TOO_LATE: t('The consumer answered too late.'),
+};
+
+/** Why a consumer group gave up on a message, at the event with this index. */
+function reason(events, at) {
+  const own = events.slice(0, at).filter((event) => event.group === events[at].group);
+  const last = own.findLast((event) => event.kind === 'HANDED_OUT');
+  if (!last) return t('{0} gave up on it; the log has no delivery to it.', events[at].group);
+  const isTimedOut = events[at].time_ms >= own.at(-1).until_ms;
+  const end = ENDS[own.at(-1).kind] ?? (isTimedOut ? t('The consumer did not acknowledge it in time.') : t('The consumer rejected it.'));
+  return `${t('{0} gave up on it at attempt {1}, which went to {2}.', last.group, last.attempt, last.client_id)} ${end}`;
+}
+
 function history({ events, cut }) {
   const line = (event) => h('li', {},
     event.time_ms ? time(event.time_ms) : '…', ' ', h('strong', {}, EVENTS[event.kind]),
     event.attempt > 0 && t(', attempt {0}', event.attempt), event.group && [' ', link(event.group, 'groups', event.group)],
     event.client_id && ` ${event.client_id}`, event.until_ms > 0 && [' ', t('until'), ' ', time(event.until_ms)],
     event.place && h('small', {}, place(event.place)));
-  return [h('ul', { class: 'history' }, events.map(line)), cut && h('p', { class: 'quiet' }, t('The log is longer than what is read for this: later events may be missing.'))];
+  const reasons = events.flatMap((event, at) => (event.kind === 'DEAD_LETTERED' ? [note(reason(events, at), 'bad')] : []));
+  return [...reasons, h('ul', { class: 'history' }, events.map(line)), cut && h('p', { class: 'quiet' }, t('The log is longer than what is read for this: later events may be missing.'))];
 }
 
 const STATES = { NOT_REACHED: t('not reached'), IN_FLIGHT: t('in flight'), HELD_BACK: t('held back'), CONSUMED: t('consumed') };
@@ -111,8 +131,8 @@ const PLACES = {
   GIVEN_UP: t('rolled back: its producer never answered'), GONE: t('deleted'),
 };
 
-/** One message; `found` tells where it is, if somebody looked for that. */
-export function show(topic, message, found = {}) {
+/** One message; `found` tells where it is, if somebody looked for that. `actions` are more buttons. */
+export function show(topic, message, found = {}, actions = []) {
   if (!message) return h('div', { class: 'message' }, PLACES[found.whereabouts], ' ', time(found.since_ms));
   const system = message.system_properties;
   const at = { queue_id: system.queue_id, offset: system.queue_offset };
@@ -137,41 +157,81 @@ export function show(topic, message, found = {}) {
     (found.groups ?? []).map((group) => h('div', {}, link(group.group, 'groups', group.group), `: ${STATES[group.state]}`,
       group.state === 'IN_FLIGHT' && [t(', attempt {0}', group.attempt), ' ', t('until'), ' ', time(group.until_ms)])),
     (found.copies ?? []).map((copy) => h('div', {}, t('also in {0}', place(copy)))),
-    at.offset !== undefined && h('button', { type: 'button', onclick: tell }, t('What happened to it')), told);
+    at.offset !== undefined && h('p', { class: 'row' },
+      h('button', { type: 'button', onclick: tell }, system.dead_letter_queue ? t('Show the reason') : t('What happened to it')), actions),
+    told);
 }
 
-/** The last messages of each queue. */
-async function lastOfQueues(topic, lite_topic) {
-  const url = path`v1/topics/${topic}/messages`;
-  try {
-    return (await getMessages(url, { lite_topic }, COUNT)).messages;
-  } catch (error) {
-    if (error.status !== 429 || lite_topic) throw error;
-  }
-  // One of each queue is too much for one answer.
-  const { queues } = await get(path`v1/topics/${topic}`);
-  const found = [];
-  for (const { queue_id } of queues.filter((queue) => queue.max_offset > queue.min_offset).slice(0, COUNT)) {
-    found.push(...(await get(url, { queue_id, count: 1 })).messages);
-  }
-  return found;
+const storedMs = (message) => Date.parse(message.system_properties.store_timestamp);
+
+/** Goes back from the ends of the queues. They share each page, and take turns if they are more than it holds. */
+function newest({ topic, lite_topic }) {
+  /** Those with messages before `end`, which is undefined at first. */
+  let queues = lite_topic ? [{ min_offset: 0 }] : undefined;
+  const read = async (queue, count) => {
+    const { queue_id, min_offset, end } = queue;
+    const offset = end && Math.max(end - count, min_offset);
+    try {
+      const { messages } = await get(path`v1/topics/${topic}/messages`, { lite_topic, queue_id, offset, count: end ? end - offset : count });
+      const older = messages.filter((message) => !(message.system_properties.queue_offset >= end));
+      return { ...queue, older, end: offset ?? older[0]?.system_properties.queue_offset ?? 0 };
+    } catch (error) {
+      // They are too large for one answer.
+      if (error.status !== 429 || count === 1) throw error;
+      return read(queue, 1);
+    }
+  };
+  return async () => {
+    if (!queues) {
+      const described = await get(path`v1/topics/${topic}`);
+      if (described.topic.message_types.includes('LITE')) throw Object.assign(new Error(t('Enter a lite topic, or find by id or key.')), { status: 400 });
+      queues = described.queues.filter((queue) => queue.max_offset > queue.min_offset);
+    }
+    const parts = await Promise.all(queues.slice(0, COUNT).map((queue) => read(queue, Math.ceil(COUNT / queues.length))));
+    queues = [...queues.slice(COUNT), ...parts.filter((queue) => queue.end > queue.min_offset)];
+    const found = parts.flatMap((part) => part.older.reverse()).sort((one, other) => storedMs(other) - storedMs(one));
+    return { elements: found.map((message) => show(topic, message)), isMore: queues.length > 0 };
+  };
 }
 
-async function find({ topic, lite_topic, by, what, from }) {
-  if (by === 'newest') {
-    const messages = await lastOfQueues(topic, lite_topic);
-    const stored = (message) => Date.parse(message.system_properties.store_timestamp);
-    messages.sort((one, other) => stored(other) - stored(one));
-    return messages.slice(0, COUNT).map((message) => ({ message }));
-  }
-  const wanted = { id: { message_id: what }, key: { key: what }, time: { 'stored.from_ms': new Date(from).getTime(), 'stored.to_ms': Number.MAX_SAFE_INTEGER } }[by];
-  return (await getMessages(path`v1/topics/${topic}/messages/find`, { ...wanted, lite_topic }, COUNT)).messages;
+/** Goes on from the time of the last message that is shown. */
+function since({ topic, lite_topic, from }) {
+  /** `shown` messages of that millisecond are on the page already. */
+  let [from_ms, shown] = [new Date(from).getTime(), 0];
+  return async () => {
+    const asked = Math.min(shown + COUNT, COUNT_MAX);
+    const { messages, count } = await getMessages(path`v1/topics/${topic}/messages/find`, { lite_topic, 'stored.from_ms': from_ms }, asked);
+    const elements = messages.slice(shown).map((one) => show(topic, one.message, one));
+    if (messages.length < count) return { elements };
+    if (elements.length) {
+      from_ms = storedMs(messages.at(-1).message);
+      shown = messages.filter((one) => storedMs(one.message) === from_ms).length;
+    } else {
+      elements.push(note(t('More messages may have been stored in this millisecond. Find them by id or key.')));
+      [from_ms, shown] = [from_ms + 1, 0];
+    }
+    return { elements, isMore: true };
+  };
+}
+
+/** By id or key: a page at first, then as many as the broker finds. */
+function named({ topic, lite_topic, by, what }) {
+  let shown = 0;
+  return async () => {
+    const wanted = { lite_topic, [by === 'id' ? 'message_id' : 'key']: what };
+    const { messages, count, cut } = await getMessages(path`v1/topics/${topic}/messages/find`, wanted, shown ? COUNT_MAX : COUNT);
+    const elements = messages.slice(shown).map((one) => show(topic, one.message, one));
+    const isMore = !shown && messages.length === COUNT;
+    if (!isMore && (cut || messages.length === count)) elements.push(note(t('There may be older ones. Find them by time.')));
+    shown = messages.length;
+    return { elements, isMore };
+  };
 }
 
 export function messages(_, query) {
-  const results = h('div', { 'aria-live': 'polite' });
-  const typed = h('code', { class: 'command' });
-  const select = h('select', { id: 'by', name: 'by' }, Object.entries({ newest: t('the newest'), id: t('id'), key: t('key'), time: t('time') }).map(
+  const results = h('div', {}, h('p', { class: 'quiet' }, t('Enter a topic, or choose one:'), ' ', link(t('Topics'), 'topics')));
+  const typed = copyable();
+  const select = h('select', { id: 'by', name: 'by' }, Object.entries({ newest: t('the newest of each queue'), id: t('id'), key: t('key'), time: t('time') }).map(
     ([value, text]) => h('option', { value, selected: value === query.get('by') }, text)));
   const what = h('div', { class: 'grow' }, h('label', { for: 'what' }, t('Id or key')), h('input', { id: 'what', name: 'what', value: query.get('what') }));
   const from = h('div', {}, h('label', { for: 'from' }, t('Stored since')), h('input', { id: 'from', name: 'from', type: 'datetime-local', step: 1, value: query.get('from') }));
@@ -189,21 +249,17 @@ export function messages(_, query) {
     need(from, values.by === 'time');
     const topic = values.topic || 'TOPIC';
     const lite = option('--lite-topic', values.lite_topic);
-    typed.textContent = values.by === 'newest' ? command('message', 'peek', topic, ...lite) : command('message', 'find', topic, ...lite,
+    typed.line.textContent = values.by === 'newest' ? command('message', 'peek', topic, ...lite) : command('message', 'find', topic, ...lite,
       ...(values.by === 'time' ? option('--from', values.from && new Date(values.from).toISOString()) : [`--${values.by}`, values.what]), '--history');
     return values;
   };
-  const search = async () => {
+  const search = () => {
     const values = update();
-    results.replaceChildren('…');
-    try {
-      const found = await find(values);
-      results.replaceChildren(...(found.length ? found.map((one) => show(values.topic, one.message, one)) : [h('p', { class: 'quiet' }, t('No such message. Send one on the page of the topic.'))]));
-    } catch (error) {
-      results.replaceChildren(problem(error));
-    }
+    const next = { newest, time: since, id: named, key: named }[values.by](values);
+    results.replaceChildren(growing(next, t('No such message. Send one on the page of the topic.')));
   };
   form.addEventListener('input', update);
+  select.addEventListener('change', update);
   form.addEventListener('submit', (event) => {
     event.preventDefault();
     // So that the address can be passed on.
@@ -212,5 +268,5 @@ export function messages(_, query) {
   });
   if (query.get('topic')) search();
   else update();
-  return [h('h1', {}, t('Messages')), h('p', { class: 'quiet' }, t('Looking at messages does not consume them.')), form, typed, results];
+  return [h('h1', {}, t('Messages')), h('p', { class: 'quiet' }, t('Looking at messages does not consume them.')), form, typed.box, results];
 }

@@ -2,58 +2,81 @@
 
 import { get } from './api.js';
 import { createTopic } from './topics.js';
-import { action, duration, figures, h, link, live, number, session, table, time } from './view.js';
+import { action, duration, figures, h, link, live, number, plots, rate, session, table, time } from './view.js';
 import { t } from './words.js';
 
 const DAY_MS = 86_400_000;
 const LATE_MS = 300_000;
+/** As `raftmq doctor` has them; nodes read their clocks up to a second apart. */
+const RENEWAL_MS = 14 * DAY_MS;
+const CLOCK_TOLERANCE_MS = 3000;
 
-/** How many voters may still fail; below 0 nothing is accepted. */
-export function spare({ members, voter_count }) {
-  const living = members.filter((member) => member.status?.membership === 'voter').length;
-  return living - Math.floor(voter_count / 2) - 1;
+const statuses = ({ members }) => members.flatMap(({ status }) => status ?? []);
+
+/** A node that is cut off may think that it still leads, in an earlier term. */
+export function leader(cluster) {
+  const term = Math.max(...statuses(cluster).map((status) => status.term));
+  return cluster.members.find(({ status }) => status?.role === 'leader' && status.term === term);
 }
 
-export const leader = ({ members }) => members.find((member) => member.status?.role === 'leader');
+/** Whether the cluster works, and how many more voters may fail. */
+export function health(cluster) {
+  const voters = statuses(cluster).filter((status) => status.membership === 'voter');
+  const majority = Math.floor(cluster.voter_count / 2) + 1;
+  if (voters.length < majority) return { isDown: true, text: t('too few nodes answer') };
+  if (!leader(cluster)) return { isDown: true, text: t('no node leads') };
+  const spare = Math.max(voters.filter((status) => !status.not_ready).length - majority, 0);
+  return { isWhole: spare === cluster.voter_count - majority, text: t('{0} of {1} nodes may fail', spare, cluster.voter_count) };
+}
 
-/** What is wrong, each with the page where it is mended. */
+/** What is wrong with a node: pairs of what it is, and what to do. */
+export function troubles({ unreachable, status, disk_reserve_bytes: reserve }, cluster) {
+  if (!status) return [[t('does not answer'), [t('Start it again, or replace it if its disk is lost.'), ' ', unreachable]]];
+  const { trouble, not_ready, certificate, certificate_ends_ms: ends_ms, clock_ms } = status;
+  const clocks = statuses(cluster).map((it) => it.clock_ms).filter(Boolean).sort((one, other) => one - other);
+  const off_ms = Math.abs(clock_ms - clocks[Math.floor(clocks.length / 2)]);
+  const left_ms = ends_ms - clock_ms;
+  return [
+    trouble && [trouble, t('Read its log, and run raftmq doctor.')],
+    not_ready && not_ready !== trouble && [t('is not ready: {0}', not_ready), t('Stop no other node until it is ready.')],
+    status.disk_total_bytes > 0 && status.disk_free_bytes < 1.25 * reserve
+      && [t('its disk is nearly full'), t('Enlarge the disk, or keep messages for a shorter time.')],
+    ends_ms > 0 && left_ms < RENEWAL_MS && [left_ms > 0 ? t('its certificate expires in {0}', duration(left_ms)) : t('its certificate has expired'),
+      t('Put a new one in the place of {0}: the node uses it within a minute.', certificate)],
+    clock_ms > 0 && off_ms > CLOCK_TOLERANCE_MS && [t('its clock differs from the others by {0}', duration(off_ms)), t('Synchronize the clocks with NTP.')],
+  ].filter(Boolean);
+}
+
+/** What is wrong, each as a link to the page where it is mended. */
 function problems({ cluster, lagging, dead_letter_count: dead, disk_full_after_ms: full, disk_full_node_id: fullNode }) {
-  const found = [];
-  const say = (text, ...page) => found.push(h('li', {}, link(text, ...page)));
-  if (!leader(cluster)) say(t('No node leads: nothing is sent or received until a majority of the nodes runs.'), 'nodes');
-  for (const { broker_name: name, unreachable, status, disk_reserve_bytes: reserve } of cluster.members) {
-    if (unreachable) say(t('{0} does not answer', name), 'nodes');
-    if (status?.trouble) say(`${name}: ${status.trouble}`, 'nodes');
-    if (status && status.disk_free_bytes < 1.25 * reserve) say(t('The disk of {0} is nearly full', name), 'nodes');
-  }
-  if (full !== undefined && full < 7 * DAY_MS) say(t('At this rate the disk of node {0} is full in {1}', fullNode, duration(full)), 'nodes');
-  if (new Set(cluster.members.flatMap(({ status }) => status?.version ?? [])).size > 1) say(t('The nodes have different versions'), 'nodes');
-  for (const group of lagging.filter(({ lag_ms }) => lag_ms > LATE_MS)) {
-    say(t('Consumer group {0} lags by {1}', group.name, duration(group.lag_ms)), 'groups', group.name);
-  }
-  if (dead > 0) say(t('{0} messages became dead letters in the last hour', number(dead)), 'dead-letters');
-  return found;
+  return [
+    !leader(cluster) && link(t('No node leads: nothing is sent or received until a majority of the nodes runs.'), 'nodes'),
+    ...cluster.members.flatMap((member) => troubles(member, cluster).map(([text]) => link(`${member.broker_name}: ${text}`, 'nodes'))),
+    full < 7 * DAY_MS && h('a', { href: '#/topics?order=COUNT' },
+      t('At this rate the disk of node {0} is full in {1}: keep the messages of large topics for a shorter time', fullNode, duration(full))),
+    new Set(statuses(cluster).map((status) => status.version)).size > 1 && link(t('The nodes have different versions'), 'nodes'),
+    ...lagging.filter(({ lag_ms }) => lag_ms > LATE_MS).map(({ name, lag_ms }) => link(t('Consumer group {0} lags by {1}', name, duration(lag_ms)), 'groups', name)),
+    dead > 0 && link(t('{0} messages became dead letters in the last hour', number(dead)), 'dead-letters'),
+  ].filter(Boolean);
 }
 
 function draw(now) {
-  const { cluster } = now;
-  const [leads, failures, wrong] = [leader(cluster), spare(cluster), problems(now)];
-  const rate = (value) => (value === undefined ? '–' : t('{0}/s', number(value)));
-  const health = failures < 0 ? t('too few nodes answer') : t('{0} of {1} nodes may fail', failures, cluster.voter_count);
-  const isWhole = failures >= Math.floor((cluster.voter_count - 1) / 2);
+  const [leads, { isDown, isWhole, text }, wrong] = [leader(now.cluster), health(now.cluster), problems(now)];
+  const isWell = isWhole && wrong.length === 0;
+  const known = (value, show) => (value === undefined ? '–' : show(value));
   return [
     figures({
-      [t('Health')]: h('span', { class: isWhole ? 'good' : 'bad' }, health),
-      [t('Leader')]: leads ? [leads.broker_name, h('small', {}, t('since'), ' ', time(now.leader_since_ms))] : '–',
-      [t('Sent')]: rate(now.sent_per_second),
-      [t('Received')]: rate(now.received_per_second),
+      [t('Health')]: [h('span', { class: isWell ? 'good' : 'bad' }, isWell ? t('Healthy') : isDown ? t('Down') : t('Needs attention')), h('small', {}, text)],
+      [t('Leader')]: leads ? [leads.broker_name, now.leader_since_ms > 0 && h('small', {}, t('since'), ' ', time(now.leader_since_ms))] : '–',
+      [t('Sent')]: known(now.sent_per_second, rate),
+      [t('Received')]: known(now.received_per_second, rate),
       [t('Send latency')]: now.send_ms ? duration(now.send_ms) : '–',
       [t('Disk full')]: now.disk_full_after_ms === undefined ? t('not at this rate') : t('in {0}', duration(now.disk_full_after_ms)),
       [t('Topics')]: link(number(now.topic_count), 'topics'),
       [t('Consumer groups')]: link(number(now.group_count), 'groups'),
     }),
     h('h2', {}, t('Problems')),
-    wrong.length ? h('ul', {}, wrong) : h('p', { class: 'quiet' }, t('None.')),
+    wrong.length ? h('ul', {}, wrong.map((it) => h('li', {}, it))) : h('p', { class: 'quiet' }, t('None.')),
     now.topic_count === 0 ? first() : [
       h('h2', {}, t('Consumer groups with the highest lag')),
       table(t('Consumer groups with the highest lag'), [t('Group'), `>${t('Oldest message')}`, `>${t('Lag')}`],
@@ -70,4 +93,8 @@ const first = () => [
   h('code', { class: 'command' }, `curl --data 'hello' ${location.origin}/v1/topics/demo/messages`),
 ];
 
-export const overview = () => [h('h1', {}, t('Overview'), ' ', h('span', { class: 'quiet' }, session.group)), live(() => get('v1/overview'), draw).box];
+export const overview = () => [
+  h('h1', {}, t('Overview'), ' ', h('span', { class: 'quiet' }, session.group)),
+  live(() => get('v1/overview'), draw).box,
+  plots(() => get('v1/traffic'), [t('Sent per second'), 'sent_svg', 'sent_per_second', number], [t('Received per second'), 'received_svg', 'received_per_second', number]),
+];

@@ -11,7 +11,7 @@ curl --data '{"receipt_handles": ["…"]}' ${location.origin}/v1/groups/readers/
 export function reference() {
   const draw = ({ paths }) => {
     const rows = Object.entries(paths).flatMap(([path, verbs]) => Object.entries(verbs).map(
-      ([verb, operation]) => [h('code', {}, verb.toUpperCase()), h('code', {}, path), operation.description]));
+      ([verb, operation]) => [h('code', {}, verb.toUpperCase()), h('code', {}, path), h('span', { lang: 'en' }, operation.description)]));
     return table('API', [t('Verb'), t('Path'), t('What it does')], rows, '');
   };
   return [
@@ -19,6 +19,6 @@ export function reference() {
     h('p', {}, t('Programs do with it what these pages do. With access control add'), ' ', h('code', {}, '--user ACCESS_KEY:SECRET_KEY'), '.'),
     h('pre', { tabindex: 0 }, EXAMPLES),
     h('p', {}, h('a', { href: 'v1/openapi.json' }, t('Description of every field (OpenAPI)'))),
-    live(() => get('v1/openapi.json'), draw, false).box,
+    live(() => get('v1/openapi.json'), draw, 0).box,
   ];
 }

@@ -1,7 +1,7 @@
 // Topics: the list, and one of them.
 
 import { change, get, path, request } from './api.js';
-import { action, ask, askToDelete, command, figures, h, link, live, number, option, pages, table, time } from './view.js';
+import { action, ask, askToDelete, command, duration, figures, h, link, live, note, number, option, pages, rate, table, time } from './view.js';
 import { t } from './words.js';
 
 const MINUTE_MS = 60_000;
@@ -14,8 +14,12 @@ const TYPES = {
   transaction: ['TRANSACTION'],
   priority: ['PRIORITY'],
   lite: ['LITE'],
+  compacted: ['NORMAL'],
   mixed: ['NORMAL', 'FIFO', 'DELAY', 'TRANSACTION'],
 };
+
+const TYPE_NAMES = { NORMAL: t('normal'), FIFO: t('FIFO'), DELAY: t('delay'), TRANSACTION: t('transaction'), PRIORITY: t('priority'), LITE: t('lite') };
+const typeOf = (topic) => (topic.compacted ? t('compacted') : topic.message_types.map((type) => TYPE_NAMES[type] ?? type).join(', '));
 
 export function createTopic() {
   ask({
@@ -26,67 +30,77 @@ export function createTopic() {
         label: t('Messages'),
         options: {
           normal: t('ordinary'), fifo: t('in order within a message group'), delay: t('delayed'), transaction: t('transactional'),
-          priority: t('with a priority'), lite: t('of lite topics'), mixed: t('ordinary, in order, delayed and transactional'),
+          priority: t('with a priority'), lite: t('of lite topics'), compacted: t('only the newest of each key'),
+          mixed: t('ordinary, in order, delayed and transactional'),
         },
       },
       queues: { label: t('Queues'), type: 'number', value: 8, min: 1, max: 1024 },
     },
     typed: ({ name, type, queues }) => command('topic', 'create', name || 'NAME', '--type', type, '--queues', queues),
     run: async ({ name, type, queues }) => {
-      await change('POST', 'v1/topics', { name, message_types: TYPES[type], queue_count: Number(queues) });
+      await change('POST', 'v1/topics', { name, message_types: TYPES[type], queue_count: Number(queues), compacted: type === 'compacted' });
       return `#/topics/${encodeURIComponent(name)}`;
     },
   });
 }
 
-export function sendMessage(topic) {
-  const query = ({ tag, key, properties, delay_s, message_group, lite_topic }) => {
-    const given = properties.split('\n').filter(Boolean).map((line) => line.split('=')).map(([name, ...value]) => [`properties.${name}`, value.join('=')]);
-    return Object.entries({ tag, keys: key, message_group, lite_topic, delay_ms: delay_s && 1000 * delay_s, ...Object.fromEntries(given) }).filter(([, value]) => value !== '');
-  };
+function sendMessage({ name: topic, message_types: types }) {
+  const split = (text, by) => text.split(by).filter(Boolean);
+  const query = ({ tag, keys, properties, delay_s, message_group, priority, lite_topic }) => [
+    ...Object.entries({ tag, message_group, priority, lite_topic, delay_ms: delay_s && 1000 * delay_s }).filter(([, value]) => value),
+    ...split(keys, ' ').map((key) => ['keys', key]),
+    ...split(properties, /\r?\n/).map((line) => line.split('=')).map(([name, ...value]) => [`properties.${name}`, value.join('=')]),
+  ];
+  /** A field for messages of one type, if the topic takes them. */
+  const forType = (type, name, field) => types.includes(type) && { [name]: { ...field, optional: types.length > 1 } };
   ask({
     title: t('Send a message'),
     fields: {
       body: { label: t('Body'), type: 'textarea' },
       tag: { label: t('Tag'), optional: true },
-      key: { label: t('Key'), optional: true },
-      properties: { label: t('Properties, a line for each: name=value'), type: 'textarea', optional: true },
-      message_group: { label: t('Message group, for topics that keep an order'), optional: true },
-      lite_topic: { label: t('Lite topic, for topics that have them'), optional: true },
-      delay_s: { label: t('Delay in seconds, for topics of delayed messages'), type: 'number', min: 1, optional: true },
+      keys: { label: t('Keys, with spaces between them'), optional: true },
+      properties: { label: t('Properties, a line for each: name=value'), type: 'textarea', rows: 2, optional: true },
+      ...forType('FIFO', 'message_group', { label: t('Message group') }),
+      ...forType('DELAY', 'delay_s', { label: t('Delay in seconds'), type: 'number', min: 1 }),
+      ...forType('PRIORITY', 'priority', { label: t('Priority'), type: 'number', min: 0 }),
+      ...forType('LITE', 'lite_topic', { label: t('Lite topic') }),
     },
-    typed: ({ body, tag, key, properties, message_group, lite_topic, delay_s }) => command('message', 'send',
-      ...option('--tag', tag), ...option('--key', key), ...properties.split('\n').flatMap((it) => option('--property', it)),
-      ...option('--message-group', message_group), ...option('--lite-topic', lite_topic), ...option('--delay', delay_s && `${delay_s}s`),
-      ...(body.startsWith('-') ? ['--'] : []), topic, body),
+    typed: ({ body, tag, keys, properties, message_group, priority, lite_topic, delay_s }) => command('message', 'send', ...option('--tag', tag),
+      ...split(keys, ' ').flatMap((it) => option('--key', it)), ...split(properties, /\r?\n/).flatMap((it) => option('--property', it)),
+      ...option('--message-group', message_group), ...option('--priority', priority), ...option('--lite-topic', lite_topic),
+      ...option('--delay', delay_s && `${delay_s}s`), ...(body.startsWith('-') ? ['--'] : []), topic, body),
     run: async (values) => {
-      await request('POST', `${path`v1/topics/${topic}/messages`}?${new URLSearchParams(query(values))}`, values.body);
-      return `#/messages?${new URLSearchParams({ topic, lite_topic: values.lite_topic })}`;
+      const sent = await request('POST', `${path`v1/topics/${topic}/messages`}?${new URLSearchParams(query(values))}`, values.body);
+      return `#/messages?${new URLSearchParams({ topic, by: 'id', what: sent.message_id })}`;
     },
   });
 }
 
 function update(topic) {
-  // Not every topic takes new queues or a retention.
+  // Topics of lite topics and of dead letters take no new queues, compacted ones no retention.
   const unlike = (value, before) => (value === before ? undefined : value);
-  const changed = ({ rate, queues, minutes }) => ({
-    send_rate_max: Number(rate),
+  const changed = ({ rate: most, queues, minutes }) => ({
+    send_rate_max: Number(most),
     queue_count: unlike(Number(queues), topic.queue_count),
     retention_ms: unlike(Math.round(minutes * MINUTE_MS), topic.retention_ms),
   });
+  const isSplit = topic.compacted || topic.message_types.join() === 'FIFO';
   ask({
     title: t('Change the topic'),
     fields: {
       rate: { label: t('Messages that may be sent each second; 0: no limit'), type: 'number', min: 0, value: topic.send_rate_max },
-      queues: { label: t('Queues: as many as now, or more'), type: 'number', min: topic.queue_count, max: 1024, value: topic.queue_count },
+      queues: {
+        label: t('Queues: as many as now, or more'), type: 'number', min: topic.queue_count, max: 1024, value: topic.queue_count,
+        hint: isSplit && t('Each new queue takes half of the message groups or keys of an older one. Double the number to spread them evenly.'),
+      },
       minutes: {
         label: t('Minutes for which messages are kept; 0: as long as the broker does'), type: 'number', min: 0, step: 'any', value: topic.retention_ms / MINUTE_MS,
       },
     },
     typed: (values) => {
-      const { send_rate_max: rate, queue_count: queues, retention_ms: kept_ms } = changed(values);
+      const { send_rate_max: most, queue_count: queues, retention_ms: kept_ms } = changed(values);
       const kept = kept_ms === undefined ? undefined : `${kept_ms}ms`;
-      return command('topic', 'update', topic.name, '--send-rate', rate, ...option('--queues', queues), ...option('--retention', kept));
+      return command('topic', 'update', topic.name, '--send-rate', most, ...option('--queues', queues), ...option('--retention', kept));
     },
     run: async (values) => void await change('PATCH', path`v1/topics/${topic.name}`, changed(values)),
   });
@@ -98,15 +112,17 @@ const remove = (name) => askToDelete(t('Delete the topic'), name, command('topic
 });
 
 function one(name) {
-  const draw = ({ topic, queues, groups, refused }) => [
-    refused && h('div', { class: 'note bad' }, h('p', {}, refused)),
-    h('p', { class: 'row' }, action(t('Send a message'), () => sendMessage(name)),
+  const draw = ([{ topic, queues, groups, refused }, listed]) => [
+    refused && note(refused, 'bad'),
+    h('p', { class: 'row' }, action(t('Send a message'), () => sendMessage(topic)),
       h('a', { href: `#/messages?topic=${encodeURIComponent(name)}` }, t('Look at messages')),
       action(t('Change the topic'), () => update(topic)), action(t('Delete the topic'), () => remove(name))),
     figures({
       [t('Messages')]: number(queues.reduce((sum, queue) => sum + (queue.message_count ?? queue.max_offset - queue.min_offset), 0)),
-      [t('Type')]: topic.message_types.join(', '),
-      [t('Limit')]: topic.send_rate_max ? t('{0}/s', number(topic.send_rate_max)) : '–',
+      [t('Sent')]: listed ? rate(listed.sent_per_second) : '–',
+      [t('Type')]: typeOf(topic),
+      [t('Kept for')]: topic.retention_ms ? duration(topic.retention_ms) : '–',
+      [t('Limit')]: topic.send_rate_max ? rate(topic.send_rate_max) : '–',
       [t('Created')]: time(topic.created_ms),
     }),
     h('h2', {}, t('Consumer groups')),
@@ -115,13 +131,15 @@ function one(name) {
     table(t('Queues'), [t('Queue'), `>${t('First offset')}`, `>${t('Next offset')}`],
       queues.map((queue) => [queue.queue_id, number(queue.min_offset), number(queue.max_offset)]), t('None.')),
   ];
-  return [h('h1', {}, name), live(() => get(path`v1/topics/${name}`), draw).box];
+  // Only the list has rates, and not every user may read it.
+  const row = () => get('v1/topics', { search: name, after: name.slice(0, -1) }).then((page) => page.topics.find((it) => it.name === name), () => null);
+  return [h('h1', {}, name), live(() => Promise.all([get(path`v1/topics/${name}`), row()]), draw).box];
 }
 
 export function topics([name]) {
   if (name) return one(name);
   const row = (topic) => [
-    link(topic.name, 'topics', topic.name), topic.message_types.join(', '), number(topic.queue_count), number(topic.message_count),
+    link(topic.name, 'topics', topic.name), typeOf(topic), number(topic.queue_count), number(topic.message_count),
     number(topic.sent_per_second), number(topic.group_count),
   ];
   const headings = [t('Topic'), t('Type'), `>${t('Queues')}`, `>${t('Messages')}`, `>${t('Sent per second')}`, `>${t('Consumer groups')}`];

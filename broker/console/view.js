@@ -2,9 +2,13 @@
 
 import { language, t } from './words.js';
 
-const REFRESH_MS = 5000;
+const REFRESH_MS = 3000;
+/** After a node or a leader did not answer. */
+export const RETRY_MS = 1000;
+/** Plots get a new point once a minute. */
+const PLOTS_REFRESH_MS = 15_000;
 /** Selected text keeps a part of a page as it is for so many refreshes. */
-const KEPT_MAX = 12;
+const KEPT_MAX = 20;
 /** Rows of a table: browsers take seconds for many thousands. */
 export const ROWS_MAX = 1024;
 
@@ -29,36 +33,76 @@ export const link = (text, ...parts) => h('a', { href: `#/${parts.map(encodeURIC
 export const action = (text, onclick, what) =>
   session.may_change && h('button', { type: 'button', 'aria-label': what && `${text}: ${what}`, onclick }, text);
 
+export const note = (text, kind = '') => h('div', { class: `note ${kind}` }, h('p', {}, text));
+
 export const problem = (error) => h('div', { class: 'note bad', role: 'alert' }, h('p', {}, error.message || String(error)));
 
 /**
- * A part of a page that loads itself; unless told otherwise again every few seconds while it is shown, but not while somebody
+ * A part of a page that loads itself, and again `every_ms` after each answer while it is shown (0: never), but not while somebody
  * selects text or is in a dialog.
  */
-export function live(load, draw, isRepeated = true) {
+export function live(load, draw, every_ms = REFRESH_MS) {
   const box = h('div', {}, h('p', { class: 'quiet' }, '…'));
-  let [newest, took_ms, kept] = [0, 0, 0];
+  let [newest, kept, failure] = [0, 0, null];
   const refresh = async () => {
-    const [number, begun] = [++newest, performance.now()];
-    let content;
-    try {
-      content = draw(await load());
-    } catch (error) {
-      content = problem(error);
-    }
-    took_ms = performance.now() - begun;
-    if (number === newest) replace(box, content);
+    const number = ++newest;
+    const [content, error] = await load().then(draw).then((drawn) => [drawn], (thrown) => [problem(thrown), thrown]);
+    if (number !== newest) return;
+    // Screen readers would read the same error again and again.
+    if (!error || error.message !== failure?.message) replace(box, content);
+    failure = error;
   };
-  // What costs the broker much is asked for less often.
-  const wait = () => setTimeout(repeat, Math.max(REFRESH_MS, 20 * took_ms));
+  const wait = () => {
+    const ms = failure && !(failure.status < 500) ? RETRY_MS : every_ms;
+    if (ms) setTimeout(repeat, ms);
+  };
   const repeat = async () => {
     if (!box.isConnected) return;
     kept = getSelection().toString() ? kept + 1 : 0;
     if (!document.hidden && !document.querySelector('dialog') && kept % KEPT_MAX === 0) await refresh();
     wait();
   };
-  refresh().then(() => isRepeated && wait());
+  refresh().then(wait);
   return { box, refresh };
+}
+
+/**
+ * A list that grows when one asks for more. `next()` returns the next `elements`, and whether `isMore` follows; after an error
+ * it is called again. Without any elements there is `nothing`.
+ */
+export function growing(next, nothing) {
+  const [list, state] = [h('div'), h('div', { 'aria-live': 'polite' })];
+  let isBusy = false;
+  const grow = async () => {
+    if (isBusy) return;
+    isBusy = true;
+    state.replaceChildren('…');
+    try {
+      const { elements, isMore } = await next();
+      list.append(...elements);
+      button.hidden = !isMore;
+      state.replaceChildren(...(isMore || list.hasChildNodes() ? [] : [h('p', { class: 'quiet' }, nothing)]));
+    } catch (error) {
+      button.hidden = error.status < 500;
+      state.replaceChildren(problem(error));
+    }
+    isBusy = false;
+  };
+  const button = h('button', { type: 'button', hidden: true, onclick: grow }, t('Load more'));
+  grow();
+  return h('div', {}, list, state, button);
+}
+
+/** Fields that narrow a page down, by their names and labels. Their values are in its address. */
+export function filters(labels, query) {
+  const field = ([name, label]) => h('div', { class: 'grow' },
+    h('label', { for: name }, label), h('input', { id: name, name, value: query.get(name), autocomplete: 'off' }));
+  const submit = (event) => {
+    event.preventDefault();
+    history.replaceState(null, '', `${location.hash.split('?')[0]}?${new URLSearchParams(new FormData(event.target))}`);
+    dispatchEvent(new Event('hashchange'));
+  };
+  return h('form', { class: 'row', onsubmit: submit }, Object.entries(labels).map(field), h('button', {}, t('Filter')));
 }
 
 /** Puts new content into a box. Who was at something there by keyboard stays at it, and tables stay where they were scrolled to. */
@@ -125,24 +169,40 @@ export function pages(orders, load, draw) {
   ];
 }
 
-/** How a figure changed, with its largest value. */
-export function plot(name, values, text) {
-  const most = Math.max(...values);
-  const svg = document.createElementNS('http://www.w3.org/2000/svg', 'svg');
-  const line = document.createElementNS('http://www.w3.org/2000/svg', 'polyline');
-  const point = (value, at) => `${(100 * at) / Math.max(values.length - 1, 1)},${29 - (28 * value) / (most || 1)}`;
-  line.setAttribute('points', values.map(point).join(' '));
-  svg.setAttribute('viewBox', '0 0 100 30');
-  svg.setAttribute('preserveAspectRatio', 'none');
-  svg.setAttribute('class', 'plot');
-  svg.setAttribute('aria-hidden', 'true');
-  svg.append(line);
-  return h('figure', {}, h('figcaption', {}, name, ': ', t('at most {0}', text(most))), svg);
+/**
+ * The last hour in plots that the broker draws. Each of `series` has a name, the fields of the answer with the plot and with the
+ * value of a sample, and what makes a text of a value.
+ */
+export function plots(load, ...series) {
+  const plot = (answer, [name, svgField, field, text]) => {
+    const values = answer.samples.map((sample) => sample[field]);
+    const summary = t('latest {0}, lowest {1}, highest {2}', ...[values.at(-1), Math.min(...values), Math.max(...values)].map(text));
+    const svg = new DOMParser().parseFromString(answer[svgField], 'image/svg+xml').documentElement;
+    return h('figure', {}, h('figcaption', {}, name, h('small', {}, summary)),
+      h('div', { class: 'scroll', tabindex: 0, role: 'img', 'aria-label': `${name}: ${summary}` }, svg));
+  };
+  const draw = (answer) => (answer.samples.length ? h('div', { class: 'plots' }, series.map((one) => plot(answer, one)))
+    : h('p', { class: 'quiet' }, t('The first figures come within a minute.')));
+  return [h('h2', {}, t('The last hour')), live(load, draw, PLOTS_REFRESH_MS).box];
 }
 
-/** A command line of these words, ready to be pasted. What is undefined is left out. */
+/** A `line` for a command, in a `box` with a button that copies it. */
+export function copyable() {
+  const line = h('code', { class: 'command' });
+  // Browsers have no clipboard for pages without TLS: there it is only selected.
+  const copy = () => {
+    getSelection().selectAllChildren(line);
+    navigator.clipboard?.writeText(line.textContent).catch(() => {});
+  };
+  return { line, box: h('div', { class: 'copyable' }, h('small', {}, t('The same on the command line:')), line, h('button', { type: 'button', onclick: copy }, t('Copy'))) };
+}
+
+/** A command line of these words for this cluster, ready to be pasted. What is undefined is left out. */
 export function command(...words) {
   const quoted = (word) => (/^[\w.,:/=@+-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
+  const isOfClient = words[0] === 'message' && ['send', 'recall'].includes(words[1]);
+  const cluster = isOfClient ? option('--endpoint', session.endpoint) : option('--admin', session.admin);
+  words.splice(words.includes('--') ? words.indexOf('--') : words.length, 0, ...cluster);
   return ['raftmq', ...words.filter((word) => word !== undefined).map(String).map(quoted)].join(' ');
 }
 
@@ -162,7 +222,7 @@ function control(name, { label, type = 'text', value = '', options, hint, option
     const choice = ([key, text]) => h('option', { value: key, selected: key === value }, text);
     input = h('select', attributes, Object.entries(options).map(choice));
   } else if (type === 'textarea') {
-    input = h('textarea', { ...attributes, rows: 6 }, value);
+    input = h('textarea', { rows: 4, ...attributes }, value);
   } else {
     input = h('input', { ...attributes, type, value: type === 'checkbox' ? null : value, checked: type === 'checkbox' && value === true });
   }
@@ -177,13 +237,13 @@ function control(name, { label, type = 'text', value = '', options, hint, option
  * it is another one.
  */
 export function ask({ title, about, fields = {}, typed, preview, run }) {
-  const line = h('code', { class: 'command' });
+  const { line, box } = copyable();
   const result = h('div', { 'aria-live': 'polite' });
   const submit = h('button', { type: 'submit', class: 'main' });
   const inputs = h('fieldset', {}, Object.entries(fields).map(([name, field]) => control(name, field)));
   const form = h('form', {},
     h('h2', { id: 'dialog-title' }, title), about && h('p', {}, about), inputs,
-    h('p', {}, t('The same on the command line:'), line), result,
+    box, result,
     h('p', { class: 'row' }, submit, h('button', { type: 'button', onclick: () => dialog.close() }, t('Cancel'))));
   const dialog = h('dialog', { 'aria-labelledby': 'dialog-title', onclose: () => dialog.remove() }, form);
   const values = () => Object.fromEntries(new FormData(form));
@@ -195,6 +255,7 @@ export function ask({ title, about, fields = {}, typed, preview, run }) {
     result.replaceChildren();
   };
   form.addEventListener('input', update);
+  form.querySelectorAll('select').forEach((select) => select.addEventListener('change', update));
   form.addEventListener('submit', async (event) => {
     event.preventDefault();
     const chosen = values();
@@ -227,9 +288,9 @@ export function ask({ title, about, fields = {}, typed, preview, run }) {
 /** Asks before something is gone for good: its name has to be typed. */
 export function askToDelete(title, name, typed, run) {
   const fields = { name: { label: t('Type {0} to confirm', name), autocomplete: 'off' } };
-  const checked = (values) => {
+  const checked = (values, say) => {
     if (values.name !== name) throw new Error(t('This is not {0}', name));
-    return run();
+    return run(say);
   };
   ask({ title, about: t('This cannot be undone.'), fields, typed: () => typed, run: checked });
 }
@@ -243,11 +304,12 @@ function scaled(value, units) {
 }
 
 const TIMES = [
-  [0, 1, 'ms'], [1000, 1000, 's'], [120_000, 60_000, 'min'], [7_200_000, 3_600_000, 'h'], [172_800_000, 86_400_000, 'd'],
+  [0, 1, t('ms')], [1000, 1000, t('s')], [120_000, 60_000, t('min')], [7_200_000, 3_600_000, t('h')], [172_800_000, 86_400_000, t('d')],
 ];
 const SIZES = ['B', 'KiB', 'MiB', 'GiB', 'TiB'].map((unit, at) => [at && 1024 ** at, 1024 ** at, unit]);
 
 export const duration = (ms) => scaled(ms, TIMES);
+export const rate = (value) => t('{0}/s', number(value));
 export const bytes = (value) => scaled(value, SIZES);
 
 /** Milliseconds since 1970, or a text like 2026-01-31T10:00:00Z, in the time of this browser. */

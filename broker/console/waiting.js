@@ -1,33 +1,45 @@
 // Dead letters; and what waits: delayed messages and transactions.
 
 import { change, get, getMessages, path } from './api.js';
-import { show } from './messages.js';
-import { action, ask, command, commandHere, duration, h, link, live, number, option, table, time } from './view.js';
+import { COUNT, COUNT_MAX, show } from './messages.js';
+import { action, ask, command, commandHere, duration, filters, growing, h, link, live, number, option, table, time } from './view.js';
 import { t } from './words.js';
 
-const PAGE = 20;
 const SECOND_MS = 1000;
+/** Dead letters that are read for one page of those that pass a filter. */
+const SEARCHED_MAX = 1000;
+
+const VERBS = {
+  redrive: { title: t('Send back'), about: t('They go back to the topics from which they came. Every group of these topics receives them.') },
+  purge: { title: t('Purge'), about: t('They are gone for good.') },
+};
 
 /** The queue with the dead letters of a group. It comes with the first one. */
 const queueOf = (group) => get(path`v1/topics/${`%DLQ%${group}`}`).then(({ queues }) => queues[0], (error) => {
   if (error.status !== 404) throw error;
 });
 
-/** Sends dead letters back, or purges them, at a limited rate. */
-function sweep(title, verb, group) {
-  const call = (values, others) => change('POST', path`v1/dead-letters/${group}/${verb}`, { topic: values.topic, count: Number(values.rate), ...others });
-  const filter = ({ tags }) => (tags ? { filter: { type: 'TAG', expression: tags } } : {});
+/** Sends back or purges one page of dead letters. */
+const move = (verb, group, fields) => change('POST', path`v1/dead-letters/${group}/${verb}`, fields).catch((error) => {
+  if (verb === 'redrive' && error.status === 403) {
+    error.message += `. ${t('Sending back needs Update on the group and Pub on the topic. Without a topic, it needs Pub on all topics.')}`;
+  }
+  throw error;
+});
+
+/** The same for all that pass a filter, at a limited rate. */
+function sweep(verb, group, query) {
+  const call = ({ topic, tags }, others) => move(verb, group, { topic, filter: tags && { type: 'TAG', expression: tags }, ...others });
   ask({
-    title,
-    about: verb === 'purge' ? t('They are gone for good.') : t('They go back to the topics from which they came. Every group of these topics receives them.'),
+    ...VERBS[verb],
     fields: {
-      topic: { label: t('Only those of this topic'), optional: true },
-      tags: { label: t('Only with one of these tags, such as a || b'), optional: true },
+      topic: { label: t('Only those of this topic'), optional: true, value: query.get('topic') },
+      tags: { label: t('Only with one of these tags, such as a || b'), optional: true, value: query.get('tags') },
       rate: { label: t('How many each second'), type: 'number', min: 1, max: 1000, value: 100 },
     },
     typed: ({ topic, tags, rate }) => commandHere('dlq', verb, group, ...option('--topic', topic), ...option('--filter', tags), '--rate', `${rate}/s`, '--execute'),
     preview: async (values) => {
-      const { done_count, next_offset } = await call({ ...values, rate: 1000 }, { ...filter(values), dry_run: true });
+      const { done_count, next_offset } = await call(values, { count: 1000, dry_run: true });
       return next_offset === undefined ? t('{0} messages', number(done_count)) : t('{0} of the first 1000 messages, and those behind them', number(done_count));
     },
     run: async (values, say) => {
@@ -35,7 +47,7 @@ function sweep(title, verb, group) {
       const end = (await queueOf(group))?.max_offset;
       let [done, from] = [0, 0];
       while (from < end) {
-        const answer = await call(values, { ...filter(values), from_offset: from, count: Math.min(values.rate, end - from) });
+        const answer = await call(values, { from_offset: from, to_offset: end, count: Number(values.rate) });
         done += answer.done_count;
         from = answer.next_offset;
         if (!say(t('{0} messages', number(done)))) return;
@@ -45,35 +57,51 @@ function sweep(title, verb, group) {
   });
 }
 
-function ofGroup(group) {
+/** The same for one. */
+function moveOne(verb, group, { message_id, queue_offset: offset, dead_letter_queue: origin }) {
+  ask({
+    title: VERBS[verb].title,
+    about: [message_id, h('br'), verb === 'purge' ? t('This cannot be undone.') : t('Every group of {0} receives it.', origin?.topic)],
+    typed: () => commandHere('dlq', verb, group, ...option('--topic', origin?.topic), '--offset', offset, '--execute'),
+    run: async () => {
+      const { done_count } = await move(verb, group, { topic: origin?.topic, from_offset: offset, to_offset: offset + 1, count: 1 });
+      if (done_count === 0) throw new Error(t('Nothing was changed: it is gone already, or its topic was deleted, has moved or is compacted.'));
+    },
+  });
+}
+
+function ofGroup(group, query) {
   const topic = `%DLQ%${group}`;
-  let offset;
-  const load = async () => {
-    const queue = await queueOf(group);
-    if (!queue) return { messages: [], end: 0 };
-    const { messages } = await getMessages(path`v1/topics/${topic}/messages`, { offset: offset ?? queue.min_offset }, PAGE);
-    return { messages, end: queue.max_offset };
+  const [origin, tags] = [query.get('topic'), (query.get('tags') ?? '').split('||').map((tag) => tag.trim()).filter((tag) => tag && tag !== '*')];
+  const passes = ({ system_properties: it }) => (!origin || it.dead_letter_queue?.topic === origin) && (!tags.length || tags.includes(it.tag));
+  const letter = (message) => show(topic, message, {}, Object.entries(VERBS).map(
+    ([verb, { title }]) => action(title, () => moveOne(verb, group, message.system_properties), message.system_properties.message_id)));
+  let offset = 0;
+  const next = async () => {
+    const end = (await queueOf(group))?.max_offset ?? 0;
+    const found = [];
+    let [at, read] = [offset, 0];
+    while (at < end && found.length < COUNT && read < SEARCHED_MAX) {
+      const { messages } = await getMessages(path`v1/topics/${topic}/messages`, { offset: at }, origin || tags.length ? COUNT_MAX : COUNT);
+      found.push(...messages.filter(passes).map(letter));
+      read += messages.length;
+      at = messages.length ? messages.at(-1).system_properties.queue_offset + 1 : end;
+    }
+    offset = at;
+    if (!found.length && at < end) found.push(h('p', { class: 'quiet' }, t('None among {0} messages.', number(read))));
+    return { elements: found, isMore: at < end };
   };
-  const draw = ({ messages, end }) => {
-    const last = messages.at(-1)?.system_properties.queue_offset ?? end;
-    const turn = (text, to) => h('button', { type: 'button', onclick: () => { offset = to; list.refresh(); } }, text);
-    return [
-      messages.length ? messages.map((message) => show(topic, message)) : h('p', { class: 'quiet' }, t('None.')),
-      h('p', { class: 'row' }, offset !== undefined && turn(t('From the first one'), undefined), last + 1 < end && turn(t('Next'), last + 1)),
-    ];
-  };
-  const list = live(load, draw, false);
   return [
     h('h1', {}, t('Dead letters of {0}', group)),
-    h('p', { class: 'row' }, action(t('Send back'), () => sweep(t('Send back'), 'redrive', group)), action(t('Purge'), () => sweep(t('Purge'), 'purge', group)),
+    h('p', { class: 'row' }, action(t('Send back all'), () => sweep('redrive', group, query)), action(t('Purge all'), () => sweep('purge', group, query)),
       link(t('Consumer group'), 'groups', group)),
-    h('p', { class: 'quiet' }, t('What happened to a message tells which consumer failed, and how often.')),
-    list.box,
+    filters({ topic: t('Only those of this topic'), tags: t('Only with one of these tags, such as a || b') }, query),
+    growing(next, t('None.')),
   ];
 }
 
-export function deadLetters([group]) {
-  if (group) return ofGroup(group);
+export function deadLetters([group], query) {
+  if (group) return ofGroup(group, query);
   const row = (queue) => [link(queue.group, 'dead-letters', queue.group), number(queue.count), time(queue.oldest_stored_ms), time(queue.newest_stored_ms)];
   return [
     h('h1', {}, t('Dead letters')),
@@ -91,22 +119,31 @@ function recall(message) {
   });
 }
 
-export function waiting() {
-  const delayed = ({ messages, stopped_at_ms: stopped }) => [
-    table(t('Delayed messages'), [t('Topic'), t('Message'), t('Sent'), t('Due'), ''],
-      messages.map((message) => [link(message.topic, 'topics', message.topic), message.message_id, time(message.stored_ms), time(message.due_ms), action(t('Recall'), () => recall(message), message.message_id)]),
+export function waiting(_, query) {
+  const topic = query.get('topic') ?? '';
+  const found = (name, id) => h('a', { href: `#/messages?${new URLSearchParams({ topic: name, by: 'id', what: id })}` }, id);
+  /** Where each page up to the shown one begins; the first needs nothing. */
+  const starts = [];
+  const turn = (text, may, step) => h('button', { type: 'button', disabled: !may, onclick: () => { step(); list.refresh(); } }, text);
+  const delayed = ({ messages, next, stopped_at_ms: stopped }) => [
+    table(t('Delayed messages'), [t('Topic'), t('Message'), `>${t('Age')}`, t('Due'), ''],
+      messages.map((it) => [link(it.topic, 'topics', it.topic), found(it.topic, it.message_id), duration(Math.max(Date.now() - it.stored_ms, 0)), time(it.due_ms),
+        action(t('Recall'), () => recall(it), it.message_id)]),
       t('None. Those that are due next stand here.')),
-    stopped !== undefined && h('p', { class: 'quiet' }, t('There may be more after this time:'), ' ', time(stopped)),
+    (next || starts.length > 0) && h('p', { class: 'row' },
+      turn(t('Previous'), starts.length > 0, () => starts.pop()), turn(t('Next'), next, () => starts.at(-1) === next || starts.push(next)),
+      next && h('span', { class: 'quiet' }, t('There may be more after this time:'), ' ', time(stopped))),
   ];
-  const transactions = ({ transactions: found, total_count: total }) => [
-    total > found.length && h('p', {}, t('{0} in all', number(total))),
-    table(t('Transactions'), [t('Topic'), t('Transaction'), `>${t('Pending since')}`, `>${t('Checks')}`, t('Next check'), t('Producer')],
-      found.map((it) => [link(it.topic, 'topics', it.topic), it.transaction_id, t('{0} ago', duration(it.pending_ms)), it.checks, time(it.next_check_ms), it.born_host]),
+  const list = live(() => get('v1/delayed', { topic, after: starts.at(-1) }), delayed);
+  const transactions = ({ transactions: oldest, total_count: total }) => [
+    total > oldest.length && h('p', {}, t('The oldest {0} of {1}', number(oldest.length), number(total))),
+    table(t('Transactions'), [t('Topic'), t('Transaction'), `>${t('Age')}`, `>${t('Checks')}`, t('Next check'), t('Producer')],
+      oldest.map((it) => [link(it.topic, 'topics', it.topic), it.transaction_id, duration(it.pending_ms), it.checks, time(it.next_check_ms), it.born_host]),
       t('None: every producer has committed or rolled back.')),
   ];
   return [
-    h('h1', {}, t('Pending')),
-    h('h2', {}, t('Delayed messages')), live(() => get('v1/delayed'), delayed).box,
-    h('h2', {}, t('Transactions')), live(() => get('v1/transactions'), transactions).box,
+    h('h1', {}, t('Pending')), filters({ topic: t('Only those of this topic') }, query),
+    h('h2', {}, t('Transactions')), live(() => get('v1/transactions', { topic }), transactions).box,
+    h('h2', {}, t('Delayed messages')), list.box,
   ];
 }
