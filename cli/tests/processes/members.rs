@@ -131,10 +131,12 @@ fn a_group_grows_and_shrinks_under_load() {
     std::thread::sleep(Duration::from_secs(2));
     assert_eq!(term(&cluster), before, "removed nodes disturb nobody");
 
-    // Also after the leader has changed.
+    // It passes them on to the next leader, too.
+    let changes = || cluster.nodes[1].counter("raftmq_leader_changes_total");
+    let before = changes();
     let next = if cluster.nodes[cluster.leader()].id == 4 { 5 } else { 4 };
     cluster.ok(&format!("cluster transfer-leader --to {next}"));
-    cluster.send(1);
+    wait_for("node 2 learns of the next leader", || (changes() > before).then_some(()));
 }
 
 #[test]
