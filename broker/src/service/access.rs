@@ -61,6 +61,11 @@ impl Node {
         match user {
             Some(user) if is_right && user.disabled => Err(Refusal::UserDisabled(name.to_owned())),
             Some(user) if is_right => Ok(user),
+            // Clients take a wrong key as final, and would try no other node.
+            _ if !self.raft.is_member() && self.leading_term().is_none() => {
+                let text = "this node is not a member of its broker group, and may lack users; try another one";
+                Err(Refusal::Unavailable(text.to_owned()))
+            }
             _ => Err(Refusal::WrongSignature(name.to_owned())),
         }
     }

@@ -588,6 +588,11 @@ impl RaftHandle {
         receiver
     }
 
+    /// Whether the group has taken this node in. Until then it may lack anything, as after the loss of its disk.
+    pub fn is_member(&self) -> bool {
+        self.member.is_member()
+    }
+
     /// The id of the group; 0 while this node belongs to none.
     pub fn broker_group_id(&self) -> u64 {
         self.member.log.identity().group_id
