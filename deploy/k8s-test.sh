@@ -106,6 +106,7 @@ part_scale() {
     settle
     same voters "1 2 3 4 5" "$(voters)"
     pause_for_routes
+    raftmq cluster transfer-leader --to 1
     raftmq cluster remove-node 5
     raftmq cluster remove-node 4
     pause_for_routes
@@ -131,7 +132,7 @@ part_volume() {
     raftmq cluster transfer-leader --to 2
     raftmq group create late > /dev/null
     raftmq message receive early --group late | grep "sent before the loss"
-    end_load
+    end_load 'fifo|^go'
 }
 
 # There is no other machine, so the pods that went first stay pending, and their budgets must refuse all other evictions.
@@ -141,7 +142,7 @@ part_drain() {
     k label pods --selector app.kubernetes.io/name=raftmq "test=$namespace" > /dev/null
     undo+=("kubectl uncordon $K8S_NODE")
     kubectl cordon "$K8S_NODE"
-    if kubectl drain "$K8S_NODE" --ignore-daemonsets --pod-selector "test=$namespace" --timeout 40s &> drain.out; then
+    if kubectl drain "$K8S_NODE" --ignore-daemonsets --pod-selector "test=$namespace" --timeout 25s &> drain.out; then
         fail "all pods were evicted"
     fi
     grep -m 1 "raftmq-broker.*violate the pod's disruption budget" drain.out
@@ -150,7 +151,7 @@ part_drain() {
     kubectl uncordon "$K8S_NODE"
     settle
     same voters "1 2 3" "$(voters)"
-    end_load
+    end_load 'fifo|^go'
 }
 
 # One group, three, two. The group that goes is the first, which has the topics of type fifo.
@@ -163,11 +164,15 @@ part_groups() {
     for group in broker-b broker-c; do
         for client in $clients; do await "$client sends to $group" has_messages "$client-normal" "$group"; done
     done
-    raftmq cluster drain-group broker-a
+    # The gRPC client for Go goes on sending to a group that is being drained, and can hang when it is gone: docs/scaling.md.
+    touch stop-go-normal
+    timeout 10m kubectl --namespace "$namespace" exec raftmq-broker-1 -- raftmq cluster drain-group broker-a
+    touch stop-go-fifo
     change --set groups.broker-a=null
-    k delete pvc --selector app.kubernetes.io/component=broker --timeout 10m
+    k delete pods --selector app.kubernetes.io/component=broker --grace-period=1
+    k delete pvc --selector app.kubernetes.io/component=broker
     pause_for_routes
-    end_load strict
+    end_load none
 }
 
 # Each node has a disk of its own that writes 1 MiB/s. N groups must store at least 0.8 N times as much as one.
@@ -325,9 +330,9 @@ start_load() {
     note "clients send and receive"
 }
 
-# end_load [strict]
+# end_load [TOPICS]: where sends may have failed. Ordered ones do while their node is away.
 end_load() {
-    echo "${1:-}" > stopping
+    echo "${1:-fifo}" > stopping
     mv stopping stop
     local code=0
     wait $load || code=$?

@@ -2,11 +2,11 @@
 """The load of k8s-test.sh: k8s_load.py DRIVERS GRPC_ADDRESS CLASSIC_ADDRESS SECRET_KEY
 
 Official Java and Go clients of both protocols send and receive, each in a topic of type normal and in one of type fifo.
-Prints "running" when each has received from both, and sends until the file "stop" exists. Exits with 1 if a send to a normal
-topic failed, or a message is lost or out of order.
+Prints "running" when each has received from both, and sends until the file "stop" exists; "stop-TOPIC" ends one producer early.
+A send that fails is repeated, as an application would.
 
-Clients send an ordered message through one node only (docs/clients.md). So such a send may fail when that node stops, and is
-repeated, as an application would. If "stop" holds the word strict, it must not fail either.
+Exits with 1 if a message is lost or out of order, or a send failed. "stop" holds a regular expression for the topics where sends
+may fail: some go through one node only ("Clients" in README.md).
 """
 
 import itertools
@@ -14,6 +14,7 @@ import json
 import os
 import pathlib
 import queue
+import re
 import subprocess
 import sys
 import threading
@@ -91,21 +92,24 @@ class Flow(threading.Thread):
         kind = "orderly" if self.classic and self.ordered else "push"
         for role in ("producer", "consumer"):
             fields = {"id": f"{self.topic}-{role}", "topic": self.topic, "group": self.topic, "kind": kind}
-            if error := self.driver.do(role, **fields, **self.connection):
-                raise RuntimeError(f"{self.topic}: {error}")
-        while not os.path.exists("stop"):
+            while error := self.driver.do(role, **fields, **self.connection):
+                self.pause_after(error)
+        while not os.path.exists("stop") and not os.path.exists(f"stop-{self.topic}"):
             key, begin = str(self.sent % MESSAGE_GROUPS), time.time()
             order = {} if not self.ordered else {"how": "select", "key": key} if self.classic else {"message_group": key}
             while error := self.driver.do("send", id=f"{self.topic}-producer", topic=self.topic, bodies=[str(self.sent)], **order):
                 # The first send does not count: Java loads its classes meanwhile, which can take longer than it waits.
                 if self.sent:
                     self.errors.append(error)
-                print(time.strftime("%T"), self.topic, error, file=sys.stderr, flush=True)
-                time.sleep(1)
+                self.pause_after(error)
             self.longest = max(self.longest, time.time() - begin) if self.sent else 0
             self.sent += 1
             time.sleep(PAUSE_SECONDS)
         self.ended = True
+
+    def pause_after(self, error):
+        print(time.strftime("%T"), self.topic, error, file=sys.stderr, flush=True)
+        time.sleep(1)
 
     def is_complete(self):
         return self.ended and not faults(self.sent, self.received, ordered=False)
@@ -126,12 +130,13 @@ def main():
         address = classic if client.startswith("classic") else grpc
         if client == "classic-go":  # Without this, it refuses a host name.
             address = f"http://{address}"
-        connection = {"name_server": address, "access_key": "app", "secret_key": secret_key}
+        # The time-out is for classic clients: "Clients" in README.md.
+        connection = {"name_server": address, "access_key": "app", "secret_key": secret_key, "timeout_ms": 10_000}
         for kind in ("normal", "fifo"):
             flow = Flow(driver, client, kind, connection)
             flows.append(flow)
             flow.start()
-            if not wait_for(lambda: flow.sent or not flow.is_alive()) or not flow.sent:
+            if not wait_for(lambda: flow.sent):
                 sys.exit(f"{flow.topic} cannot send")
     if not wait_for(lambda: all(flow.received for flow in flows)):
         sys.exit(f"nothing came from {[flow.topic for flow in flows if not flow.received]}")
@@ -140,7 +145,7 @@ def main():
         time.sleep(0.5)
     wait_for(lambda: all(flow.is_complete() for flow in flows))
 
-    wrong, strict = [], "strict" in pathlib.Path("stop").read_text()
+    wrong, may_fail = [], pathlib.Path("stop").read_text().strip()
     for flow in flows:
         print(f"{flow.topic:20} sent {flow.sent:5}, failed {len(flow.errors):3}, longest {flow.longest:4.1f} s, "
               f"received again {len(flow.received) - len(set(flow.received))}")
@@ -149,7 +154,7 @@ def main():
         found = faults(flow.sent, flow.received, flow.ordered)[:3]
         if not flow.ended:
             found.append("the producer hangs or has crashed")
-        if flow.errors and (strict or not flow.ordered):
+        if flow.errors and not re.search(may_fail, flow.topic):
             found.append("sends failed")
         wrong += [f"WRONG: {flow.topic}: {text}" for text in found]
     sys.exit("\n".join(wrong) or 0)
