@@ -19,6 +19,9 @@ const queueOf = (group) => get(path`v1/topics/${`%DLQ%${group}`}`).then(({ queue
   if (error.status !== 404) throw error;
 });
 
+/** Browsers log the request for a missing queue as an error. A user who may not read the list has to try all the same. */
+const mayHaveAny = (group) => get('v1/dead-letters').then(({ queues }) => queues.some((queue) => queue.group === group), () => true);
+
 /** Sends back or purges one page of dead letters. */
 const move = (verb, group, fields) => change('POST', path`v1/dead-letters/${group}/${verb}`, fields).catch((error) => {
   if (verb === 'redrive' && error.status === 403) {
@@ -78,6 +81,7 @@ function ofGroup(group, query) {
     ([verb, { title }]) => action(title, () => moveOne(verb, group, message.system_properties), message.system_properties.message_id)));
   let offset = 0;
   const next = async () => {
+    if (offset === 0 && !await mayHaveAny(group)) return { elements: [] };
     const end = (await queueOf(group))?.max_offset ?? 0;
     const found = [];
     let [at, read] = [offset, 0];
