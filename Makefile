@@ -6,7 +6,7 @@
 # make deny       licences and sources of all crates, and known vulnerabilities
 # make compare    the same process faults for Apache RocketMQ, side by side (downloads; half an hour)
 # make sim        deterministic simulation: SEEDS=1..200
-# make console    every page of the console in a browser, with screenshots
+# make console    every page of the console in a browser, with screenshots; PARTS="pages users" runs some
 # make bench      measure, and write the table in docs/performance.md; with OLD=path/to/raftmq compare the two, in turns
 # make bench-scale  the same under background load, all of it or ROWS="topics backlog"
 # make bench-peers  sends to and reads from RaftMQ and Apache RocketMQ, side by side (downloads; 20 minutes)
@@ -230,12 +230,13 @@ deny:
 	if $(CARGO) deny fetch db; then $(CARGO) deny check advisories; \
 		else echo "known vulnerabilities were not looked for: their database cannot be fetched"; fi
 
-# Looks at every page of the console in a browser, and leaves screenshots in target/console.
-console: build
-	./setup chromium chromium-driver python3-selenium
+# Uses every page and action of the console in a browser, and leaves screenshots in target/console. It takes times, so it
+# needs the release build.
+console: build-release
+	./setup chromium chromium-driver python3-selenium fonts-wqy-microhei
 	npm install --silent --no-save --prefix $(CARGO_TARGET_DIR)/console axe-core@4
-	/usr/bin/python3 broker/console/check.py $(BIN)/raftmq \
-		$(CARGO_TARGET_DIR)/console/node_modules/axe-core/axe.min.js $(CARGO_TARGET_DIR)/console
+	/usr/bin/python3 broker/console/check.py $(CARGO_TARGET_DIR)/release/raftmq \
+		$(CARGO_TARGET_DIR)/console/node_modules/axe-core/axe.min.js $(CARGO_TARGET_DIR)/console $(PARTS)
 
 # RaftMQ beside Apache RocketMQ, whose released servers are fetched from Maven's repository. Needs Java 17
 # and Maven.

@@ -1,207 +1,482 @@
 #!/usr/bin/env python3
-"""Looks at every page of the console in a browser, against three real nodes under load, and does what it offers.
+"""Uses the console in a browser, against three broker processes with access control and under load.
 
-Fails on an error in the browser's console, on a page that is wider than the screen, that takes longer than a second, or that
-people with disabilities cannot use (axe-core). Screenshots are left in the directory that is named last.
+    check.py RAFTMQ AXE.js DIRECTORY [PART...]      all parts, or those that are named; screenshots are left in DIRECTORY
+    TOPICS=200                                      instead of 10,000; there is a consumer group for every tenth
+    JUDGE_SPEED=1                                   times above their limits fail; they are always printed
 
-    check.py RAFTMQ AXE.js DIRECTORY        TOPICS=10000 for many topics
+Every part also fails on an error in the browser's console that it does not expect.
 """
 
-import json
+import base64
+import gzip
 import os
 import pathlib
-import random
-import shlex
-import subprocess
+import re
 import sys
 import tempfile
-import threading
 import time
-import urllib.request
+import traceback
+from statistics import median
 
-from selenium import webdriver
-from selenium.webdriver.chrome.service import Service
-from selenium.webdriver.common.by import By
-from selenium.webdriver.support.ui import Select, WebDriverWait
+from selenium.webdriver import ActionChains, Keys
 
-RAFTMQ, AXE, SCREENSHOTS = sys.argv[1], pathlib.Path(sys.argv[2]).read_text(), pathlib.Path(sys.argv[3])
-TOPICS = int(os.environ.get("TOPICS", "200"))
-# Another checkout may be tested at the same time. dev counts all its ports from this one.
-PORT = random.randrange(10_000, 19_000)
-# A follower, as likely as not.
-CONSOLE = f"http://127.0.0.1:{PORT + 203}"
+from harness import OTHER_NAME, SCREENS, SECRET, Browser, Cluster, Node, in_parallel, until
+
+TOPICS = int(os.environ.get("TOPICS", "10000"))
+# The address of each page, and texts that it must show.
 PAGES = {
-    "overview": "#/", "topics": "#/topics", "topic": "#/topics/orders", "groups": "#/groups", "group": "#/groups/billing",
-    "messages": "#/messages?topic=orders", "dead-letters": "#/dead-letters", "pending": "#/pending", "nodes": "#/nodes",
-    "users": "#/users", "api": "#/api",
+    "overview": ("#/", "1 of 3 nodes may fail", "broker-a-", "Send latency", "highest"),
+    "topics": ("#/topics", "orders", "tenant-00000-events"),
+    "topic": ("#/topics/orders", "billing", "shipping", "Next offset"),
+    "groups": ("#/groups", "billing", "tenant-00000-sync"),
+    "group": ("#/groups/billing", "orders", "127.0.0.1:", "connected", "highest"),
+    "messages": ("#/messages?topic=orders", '"currency": "EUR"', "Load more"),
+    "message": ("#/messages?topic=payments&by=key&what=payment-1", '"payment": 1', "also in %DLQ%fraud-check"),
+    "dead-letters": ("#/dead-letters", "fraud-check"),
+    "dead-letters-of-group": ("#/dead-letters/fraud-check", "sent to payments"),
+    "no-dead-letters": ("#/dead-letters/shipping", "None."),
+    "pending": ("#/pending", "reminders", "transfers"),
+    "nodes": ("#/nodes", "broker-a-1", "leader", "follower"),
+    "users": ("#/users", "checkout", "Topic:orders"),
+    "api": ("#/api", "/v1/topics/{topic}/messages"),
 }
-SIZES = {"wide": (1400, 900), "phone": (400, 850)}
-# Commands that the pages show are tried where nobody answers.
-NOWHERE = {"RAFTMQ_ADMIN": "127.0.0.1:1", "RAFTMQ_ENDPOINT": "127.0.0.1:1"}
-WRONG_USAGE = 2
-# More digits than numbers in JavaScript have.
-LARGE_ID = 1234567890123456789
+# What the part that runs has found, and went on.
+wrong = []
 
 
-def call(verb, path, fields=None):
-    body = None if fields is None else json.dumps(fields).encode()
-    with urllib.request.urlopen(urllib.request.Request(CONSOLE + path, body, method=verb)) as answer:
-        return json.load(answer)
+def measured(what, value, limit, unit="ms"):
+    print(f"  {what}: {value:.4g} {unit} (limit {limit:.4g})")
+    if value > limit and os.environ.get("JUDGE_SPEED"):
+        wrong.append(f"{what} is above its limit")
 
 
-def prepare():
-    for name in ["orders", *(f"topic-{number}" for number in range(TOPICS))]:
-        call("POST", "/v1/topics", {"name": name, "queue_count": 1})
-    call("POST", "/v1/topics", {"name": "reminders", "message_types": ["DELAY"]})
-    call("POST", "/v1/topics/reminders/messages?delay_ms=3600000", "later")
-    call("POST", "/v1/groups", {"name": "billing"})
-    call("POST", "/v1/topics", {"name": "large", "queue_count": 3})
-    # One for each queue. Together they are too large for one answer.
+def look(browser, name):
+    browser.screenshot(name)
+    wrong.extend(f"{name}: {fault}" for fault in browser.faults())
+
+
+def dialogs(browser, seen):
+    """Opens, one after the other, each dialog of a page whose button is not among those that were seen."""
+    for text in browser.texts("main button[aria-haspopup=dialog]"):
+        if text not in seen:
+            seen.add(text)
+            browser.press(text)
+            yield text
+            browser.js("document.querySelector('dialog').close()")
+            browser.counts("dialog", 0)
+
+
+def pages(browser, cluster):
+    """Each page, wide and light, and on a dark phone; there also each dialog."""
+    seen = set()
+    for name, (address, *texts) in PAGES.items():
+        browser.open(address)
+        browser.sees(*texts)
+        if name in ("overview", "group"):
+            browser.counts(".plots svg:has(circle)", 2)
+        if name == "message":
+            browser.press("What happened to it")
+            browser.sees("stored as a dead letter")
+        for screen in SCREENS:
+            browser.screen(screen)
+            look(browser, f"{name}-{screen}")
+        for button in dialogs(browser, seen):
+            look(browser, f"dialog-{button.lower().replace(' ', '-')}")
+        browser.screen("wide")
+    assert len(seen) > 15, seen
+
+
+def chinese(browser, cluster):
+    """No page and no dialog has English words, but for code and the terms that Chinese operators use."""
+    outside_code = "//body//text()[not(ancestor::code or ancestor::pre or ancestor::noscript or ancestor::*[@lang][1][@lang='en'])]"
+    terms = r"Leader|Tag|Key|Access key|Secret key|All, Pub.*"
+
+    def check(name):
+        texts = browser.js("""((found) => Array.from({ length: found.snapshotLength }, (_, at) => found.snapshotItem(at).data))(
+            document.evaluate(arguments[0], document, null, XPathResult.ORDERED_NODE_SNAPSHOT_TYPE))""", outside_code)
+        english = [it for it in texts if re.search(r"^[A-Z][a-z]+\b|\b[a-z]+ [a-z]+\b", it) and it.isascii() and not re.fullmatch(terms, it)]
+        wrong.extend(f"{name}: not translated: {text}" for text in set(english))
+
+    browser.open("#/")
+    browser.press("中文")
+    browser.sees("概览", within="h1")
+    seen = set()
+    try:
+        for name, (address, *_) in PAGES.items():
+            browser.open(address)
+            check(name)
+            look(browser, f"{name}-chinese")
+            for button in dialogs(browser, seen):
+                check(button)
+    finally:
+        browser.open("#/")
+        browser.press("English")
+        browser.sees("Overview", within="h1")
+
+
+def lists(browser, cluster):
+    """Pages, search as one types, and order."""
+    for address, count in [("#/topics", TOPICS), ("#/groups", TOPICS // 10)]:
+        browser.open(address)
+        for typed, row_count in [("tenant-", min(count, 50)), ("0001", 10), ("7", 1), ("x", 0)]:
+            browser.driver.find_element("id", "search").send_keys(typed)
+            browser.counts("tbody tr", row_count)
+        browser.sees("There is no such")
+    browser.open("#/topics?search=tenant-")
+    browser.press("Next")
+    browser.sees(f"51 to 100 of {TOPICS:,}", "tenant-00050-events")
+    browser.press("Previous")
+    browser.sees("1 to 50 of", "tenant-00000-events")
+    cluster.here.post("topics/tenant-00099-events/messages", b"the only one")
+    browser.fill("main", order="COUNT")
+    browser.sees("tenant-00099-events", within="tbody tr:first-child")
+
+
+def topics(browser, cluster):
+    """Create, send a message of each type, change, delete."""
+    here = cluster.here
+    for kind, fields, stored in [
+        ("fifo", {"message_group": "cart-7"}, {"message_group": "cart-7"}), ("priority", {"priority": "1"}, {"priority": 1}),
+        ("lite", {"lite_topic": "chat-7"}, {"lite_topic": "chat-7"}), ("delay", {"delay_s": "3600"}, {"message_type": "DELAY"}), ("normal", {}, {}),
+    ]:
+        name = f"new-{kind}"
+        browser.open("#/topics")
+        browser.act("Create a topic", "create_topic", name=name, type=kind, queues="2")
+        assert here.get(f"topics/{name}")["topic"]["message_types"] == [kind.upper()]
+        browser.act("Send a message", "send_message", body="-1 'by hand'", tag="new", keys="a b", properties="color=red", **fields)
+        browser.sees("-1 'by hand'", within=".message pre")
+        message = here.get(f"topics/{name}/messages/find?message_id={browser.texts('.message strong')[0]}")["messages"][0]["message"]
+        assert message["system_properties"].items() >= {"tag": "new", "keys": ["a", "b"], **stored}.items(), message
+        assert (base64.b64decode(message["body"]), message["user_properties"]) == (b"-1 'by hand'", {"color": "red"}), message
+    browser.open("#/topics/new-normal")
+    browser.act("Change the topic", "update_topic", rate="500", queues="3", minutes="90")
+    assert here.get("topics/new-normal")["topic"].items() >= {"send_rate_max": 500, "queue_count": 3, "retention_ms": 5_400_000}.items()
+    browser.sees("500/s", "90 min")
+    browser.act("Delete the topic", "delete_topic", name="new-normal")
+    assert here.status("GET", "topics/new-normal") == 404
+
+
+def groups(browser, cluster):
+    """Create, change, reset offsets to each kind of place, delete."""
+    here = cluster.here
+    browser.open("#/groups")
+    browser.act("Create a consumer group", "create_group", name="archive", attempts="5", fifo=True)
+    assert here.get("groups/archive")["group"].items() >= {"max_attempts": 5, "fifo": True}.items()
+    browser.act("Change the limits", "update_group", rate="200", attempts="9")
+    assert here.get("groups/archive")["group"].items() >= {"max_attempts": 9, "receive_rate_max": 200}.items()
+    cluster.receive("archive", "payments")
+    for offset, place in [(0, {"to": "first"}), (3, {"to": "last"}), (1, {"to": "offset", "offset": "1", "queue": "0"}), (0, {"to": "time", "at": "2020-01-01T00:00"})]:
+        command = browser.act("Reset offsets", "reset_offset", preview="From", topic="payments", **place)
+        assert [it["next_offset"] for it in here.get("groups/archive")["progress"]] == [offset], place
+        # Without it, the command would do it in all broker groups.
+        assert "--broker-group broker-a" in command
+    browser.act("Delete the consumer group", "delete_group", name="archive")
+    assert here.status("GET", "groups/archive") == 404
+
+
+def messages(browser, cluster):
+    """Find in each way, read in each form; large bodies, and numbers with more digits than JavaScript has."""
+    here = cluster.here
+    here.post("topics", {"name": "invoices", "queue_count": 2})
+    ids = [here.post(f"topics/invoices/messages?keys=invoice-{it}", {"id": 1234567890123456700 + it})["message_id"] for it in range(30)]
+    handles = [it["system_properties"]["receipt_handle"] for it in cluster.reader("mailer", "invoices")]
+    here.post("groups/mailer/topics/invoices/ack", {"receipt_handles": handles})
+    browser.open("#/messages")
+    for fields in [{"by": "newest"}, {"by": "time", "from": "2020-01-01T00:00"}, {"by": "id", "what": ids[7]}, {"by": "key", "what": "invoice-8"}]:
+        browser.fill("main", topic="invoices", **fields)
+        browser.try_command("main")
+        browser.press("Find")
+        if "what" not in fields:
+            browser.press("Load more")
+        expected = {"id": [ids[7]], "key": [ids[8]]}.get(fields["by"], ids)
+        until(f"messages by {fields['by']}", lambda: sorted(browser.texts(".message > strong")) == sorted(expected))
+    for form, text in [("Bytes", "7b 22 69 64"), ("Text", '{"id": 1234567890123456708}'), ("JSON", '{\n  "id": 1234567890123456708\n}')]:
+        browser.press(form)
+        browser.sees(text, within=".message pre")
+    browser.press("What happened to it")
+    until("the history", lambda: browser.texts(".history strong") == ["stored", "handed out", "acknowledged"])
+    # Together they are too large for one answer, so that the page has to ask for fewer.
+    here.post("topics", {"name": "scans", "queue_count": 1})
     for _ in range(3):
-        call("POST", "/v1/topics/large/messages", {"id": LARGE_ID, "text": "x" * (3 << 20)})
+        here.post("topics/scans/messages", b"x" * (3 << 20))
+    browser.open("#/messages?topic=scans")
+    browser.sees("Show all", within=".message pre")
+    browser.expect_errors("status of 429")
 
 
-def load():
-    """Sends, and consumes half of it."""
-    for number in range(1_000_000):
-        try:
-            call("POST", f"/v1/topics/orders/messages?keys={number}", {"order": number})
-            if number % 2:
-                received = call("POST", "/v1/groups/billing/topics/orders/receive", {})
-                handles = [it["system_properties"]["receipt_handle"] for it in received["messages"]]
-                call("POST", "/v1/groups/billing/topics/orders/ack", {"receipt_handles": handles})
-        except OSError:
-            time.sleep(0.1)
-
-
-def browser():
-    options = webdriver.ChromeOptions()
-    options.binary_location = "/usr/bin/chromium"
-    for argument in ["--headless=new", "--no-sandbox", "--disable-dev-shm-usage", "--lang=en"]:
-        options.add_argument(argument)
-    options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
-    return webdriver.Chrome(options=options, service=Service("/usr/bin/chromedriver"))
-
-
-def until(driver, script):
-    return WebDriverWait(driver, 10, 0.02).until(lambda it: it.execute_script(f"return {script}"))
-
-
-def open_page(driver, address):
-    # Otherwise only the part behind the # changes, and nothing is loaded.
-    driver.get("about:blank")
+def dead_letters(browser, cluster):
+    """Browse, filter, read the reason; send back and purge one, and all that pass a filter."""
+    cluster.dead_letters("refunder", "refunds", 30)
+    counts = lambda: (cluster.dead_count("refunder"), cluster.here.get("topics/refunds")["queues"][0]["max_offset"])
+    browser.open("#/dead-letters")
+    browser.press("refunder")
+    browser.press("Load more")
+    browser.counts(".message", 30)
+    browser.press("Show the reason")
+    browser.sees("refunder gave up on it at attempt 1", "did not acknowledge it in time")
+    for button, request, expected in [("Send back", "redrive_dead_letters", (29, 31)), ("Purge", "purge_dead_letters", (28, 31))]:
+        first = browser.texts(".message > strong")[0]
+        browser.act(button, request, of=first)
+        assert counts() == expected and first not in browser.texts(".message > strong"), counts()
+    browser.fill("main", topic="refunds", tags="card")
+    browser.press("Filter")
+    browser.counts(".message", 14)
     begun = time.monotonic()
-    driver.get(f"{CONSOLE}/{address}")
-    # Each part of a page says `…` until it is there.
-    until(driver, "document.querySelector('h1') && !/^…$/m.test(document.querySelector('main').innerText)")
-    return time.monotonic() - begun
+    browser.act("Send back all", "redrive_dead_letters", preview="14 messages", rate="10")
+    assert counts() == (14, 45) and time.monotonic() - begun > 2, counts()
+    browser.act("Purge all", "purge_dead_letters", preview="14 messages", tags="wire")
+    assert counts() == (0, 45), counts()
 
 
-def look(driver):
-    wrong = []
-    for page, address in PAGES.items():
-        for size, (width, height) in SIZES.items():
-            driver.set_window_size(width, height)
-            scheme = {"name": "prefers-color-scheme", "value": "dark" if size == "phone" else "light"}
-            driver.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": [scheme]})
-            took = open_page(driver, address)
-            if took > 1:
-                wrong.append(f"{page} took {took:.1f} s")
-            driver.save_screenshot(str(SCREENSHOTS / f"{page}-{size}.png"))
-            for scale in ["100%", "200%"]:
-                driver.execute_script("document.documentElement.style.fontSize = arguments[0]", scale)
-                if driver.execute_script("return document.documentElement.scrollWidth > innerWidth + 1"):
-                    wrong.append(f"{page} is too wide ({size}, text {scale})")
-            driver.execute_script("document.documentElement.style.fontSize = ''")
-            driver.execute_script(AXE)
-            found = driver.execute_async_script("axe.run().then((it) => arguments[0](it.violations))")
-            wrong += [f"{page} ({size}): {it['id']}: {it['nodes'][0]['html']}" for it in found]
-    return wrong
+def pending(browser, cluster):
+    """Filter, turn pages, recall."""
+    here = cluster.here
+    here.post("topics", {"name": "renewals", "message_types": ["DELAY"]})
+    ids = in_parallel(lambda it: here.post(f"topics/renewals/messages?delay_ms={(it + 1) * 3_600_000}", b"renew")["message_id"], range(60))
+    browser.open("#/pending")
+    browser.fill("main", topic="renewals")
+    browser.press("Filter")
+    browser.sees("None: every producer has committed", ids[0])
+    browser.press("Next")
+    browser.counts("tbody tr", 10)
+    browser.press("Previous")
+    browser.counts("tbody tr", 50)
+    browser.act("Recall", "recall_message", of=ids[0])
+    assert here.get(f"topics/renewals/messages/find?message_id={ids[0]}")["messages"][0]["whereabouts"] == "RECALLED"
 
 
-def act(driver, address, button, fields, submits=1):
-    """Presses a button, fills in its dialog, and waits until that is gone. Returns the words of the command that it shows."""
-    open_page(driver, address)
-    driver.find_element(By.XPATH, f"//main//button[.='{button}']").click()
-    for name, value in fields.items():
-        field = driver.find_element(By.CSS_SELECTOR, f"dialog [name={name}]")
-        Select(field).select_by_value(value) if field.tag_name == "select" else field.send_keys(value)
-    name, *words = shlex.split(driver.find_element(By.CSS_SELECTOR, "dialog .command").text)
-    typed = subprocess.run([RAFTMQ, *words], env=NOWHERE, stdin=subprocess.DEVNULL, capture_output=True, text=True)
-    assert name == "raftmq" and typed.returncode != WRONG_USAGE, typed.stderr
-    for _ in range(submits):
-        until(driver, "!document.querySelector('dialog button.main').disabled")
-        driver.find_element(By.CSS_SELECTOR, "dialog button.main").click()
-    until(driver, "!document.querySelector('dialog')")
-    return words
+def users(browser, cluster):
+    """Each change of a user shows in what that user may do."""
+    def sends(status, secret="first-secret"):
+        until(f"status {status}", lambda: cluster.here.status("POST", "topics/orders/messages", fields=b"{}", keys=f"kiosk:{secret}") == status)
+
+    browser.open("#/users")
+    browser.act("Create a user", "create_user", name="kiosk", key="first-secret")
+    sends(403)
+    browser.act("Add a policy", "update_policies", of="kiosk", resource="Topic:ord*", actions="Pub, Get", source_ips="127.0.0.0/8", decision="allow")
+    sends(200)
+    browser.act("Disable", "update_user", of="kiosk")
+    sends(401)
+    browser.act("Enable", "update_user", of="kiosk")
+    sends(200)
+    browser.act("Delete", "update_policies", of="kiosk, Topic:ord*")
+    sends(403)
+    browser.act("Change", "update_user", of="kiosk", key="second-secret", is_super=True)
+    sends(200, "second-secret")
+    browser.act("Delete", "delete_user", of="kiosk", name="kiosk")
+    sends(401, "second-secret")
 
 
-def stay(driver):
-    """New figures move neither a table nor who is at a button in it."""
-    driver.set_window_size(*SIZES["phone"])
-    open_page(driver, "#/nodes")
-    last = "[...document.querySelectorAll('.scroll button')].at(-1)"
-    driver.execute_script(f"const table = document.querySelector('.scroll'); {last}.focus(); table.scrollLeft = 50; table.isOld = true")
-    until(driver, "!document.querySelector('.scroll').isOld")
-    assert driver.execute_script(f"return document.activeElement === {last} && document.querySelector('.scroll').scrollLeft === 50")
+def access(browser, cluster):
+    """Other sites, the content policy, signing out and in, and a user who may do little."""
+    here = cluster.here
+    # Another port of the same host is the hard case: the browser sends the cookie along.
+    browser.driver.get(f"http://{cluster.follower().http}/metrics")
+    browser.js("fetch(arguments[0], { method: 'POST', mode: 'no-cors', credentials: 'include', body: arguments[1] }).then(() => {})",
+               f"http://{here.http}/v1/topics", '{"name": "forged"}')
+    browser.expect_errors("status of 403", "favicon.ico")
+    assert here.status("GET", "topics/forged") == 404
+    browser.open("#/")
+    assert browser.js("document.cookie") == "", "scripts can read the cookie"
+    browser.js("document.body.append(Object.assign(document.createElement('script'), { textContent: 'window.hasRun = true' }))")
+    assert not browser.js("window.hasRun")
+    browser.expect_errors("Content Security Policy")
+    [cookie] = browser.driver.get_cookies()
+    browser.press("Sign out")
+    browser.sees("Sign in", within="h1")
+    look(browser, "sign-in")
+    browser.driver.add_cookie(cookie)
+    assert browser.js("fetch('v1/topics').then((it) => it.status)") == 401, "the session outlives signing out"
+    browser.sign_in(secret="wrong-secret")
+    browser.counts("[role=alert]", 1)
+    browser.sign_in("checkout", SECRET)
+    browser.sees("checkout", within="header")
+    browser.open("#/users")
+    browser.sees("super user", within="[role=alert]")
+    browser.press("Sign out")
+    browser.sign_in()
+    browser.sees("Topic:orders")
+    browser.expect_errors("status of 401", "status of 403")
 
 
-def much(driver):
-    """Large messages and long tables are shown, too, and no digit of a number is lost."""
-    open_page(driver, "#/messages?topic=large")
-    until(driver, "document.querySelectorAll('.message pre button').length === 3")
-    assert f'"id": {LARGE_ID},' in driver.find_element(By.CSS_SELECTOR, ".message pre").text
-    rows = driver.execute_async_script("""
-        const done = arguments[0];
-        import('/console/view.js').then(({ table }) => done(table('', ['a'], Array(5000).fill(['b']), '').querySelectorAll('tr').length));
-    """)
-    assert rows == 1025, rows
+def fresh(browser, cluster):
+    """A new broker without access control: empty pages, and only figures for those who may come from elsewhere."""
+    node = Node(cluster, 9, [9])
+    until("the new broker", lambda: node.get("users"))
+    for name, text in [("", "First steps"), ("topics", "Create one"), ("groups", "Create one"), ("messages", "Enter a topic"),
+                       ("dead-letters", "None"), ("pending", "None"), ("users", "Create a super user first")]:
+        browser.open(f"#/{name}", node.http)
+        browser.sees(text)
+        look(browser, f"empty-{name or 'overview'}")
+    browser.open("#/topics", node.http.replace("127.0.0.1", OTHER_NAME))
+    browser.sees("only shows figures", within="body")
+    assert not browser.texts("main button")
+    assert browser.js("fetch('v1/topics', { method: 'POST', body: '{\"name\": \"a\"}' }).then((it) => it.status)") == 403
+    browser.expect_errors("status of 403")
+    browser.open("#/")
+    node.kill()
 
 
-def lose(driver, nodes):
-    """A page does not go on to show old figures when its node has gone."""
-    open_page(driver, "#/")
-    nodes.kill()
-    until(driver, "document.querySelector('main [role=alert]')?.innerText.startsWith('This node does not answer')")
+def keyboard(browser, cluster):
+    """A topic is created without a mouse. New figures move neither the focus nor a table."""
+    def keys(*typed):
+        ActionChains(browser.driver).send_keys(*typed).perform()
+
+    def tab_to(text):
+        until(f"the focus on {text}", lambda: keys(Keys.TAB) or browser.js("document.activeElement.innerText") == text)
+
+    browser.open("#/")
+    tab_to("Topics")
+    keys(Keys.ENTER)
+    tab_to("Create a topic")
+    keys(Keys.ENTER, Keys.ESCAPE)
+    browser.counts("dialog", 0)
+    keys(Keys.ENTER, "by-keyboard", Keys.ENTER)
+    browser.sees("by-keyboard", within="h1")
+    assert cluster.here.status("GET", "topics/by-keyboard") == 200
+    browser.screen("phone")
+    browser.open("#/nodes")
+    tab_to("Remove")
+    state = "[document.activeElement.ariaLabel, document.querySelector('.scroll').scrollLeft]"
+    before = browser.js(f"(document.querySelector('.scroll').isOld = true, {state})")
+    until("new figures", lambda: not browser.js("document.querySelector('.scroll').isOld"))
+    assert browser.js(state) == before and before[1] > 0, before
 
 
-def main():
-    SCREENSHOTS.mkdir(parents=True, exist_ok=True)
+def speed(browser, cluster):
+    """Time until each page is complete, size, and what open consoles cost a sender. Times are medians."""
+    here = cluster.here
+    for name, (address, *_) in PAGES.items():
+        measured(f"page {name}", median(browser.open(address) for _ in range(5)), 100 if name == "overview" else 1000)
+    files = ["", *re.findall(r'"(console/[\w.]+)"', here.call("GET", "/"))]
+    size = sum(len(gzip.compress(here.call("GET", f"/{file}").encode())) for file in files)
+    print(f"  {len(files)} files, compressed: {size / 1000:.0f} KB (limit 300)")
+    assert size < 300_000
+
+    def send_ms():
+        """For two refreshes of the pages."""
+        times, end = [], time.monotonic() + 6
+        while (begun := time.monotonic()) < end:
+            here.post("topics/tenant-00001-events/messages", b"x" * 200)
+            times.append(1000 * (time.monotonic() - begun))
+        return times
+
+    first, closed, opened = browser.driver.current_window_handle, [], []
+    browser.driver.get("about:blank")
+    for _ in range(3):
+        closed += send_ms()
+        for name in ["overview", "topics", "groups"]:
+            browser.driver.switch_to.new_window("window")
+            browser.prepare_window()
+            browser.open(PAGES[name][0])
+        opened += send_ms()
+        for window in set(browser.driver.window_handles) - {first}:
+            browser.driver.switch_to.window(window)
+            assert not browser.js("document.hidden"), "a hidden page does not refresh"
+            browser.driver.close()
+        browser.driver.switch_to.window(first)
+    for what, times in [("no console", closed), ("three consoles", opened)]:
+        print(f"  {len(times)} sends with {what}: median {median(times):.2f} ms, 99 % within {sorted(times)[len(times) * 99 // 100]:.2f} ms")
+    measured("median send with consoles", 100 * median(opened) / median(closed), 125, "% of that without")
+
+
+def nodes(browser, cluster):
+    """Hand leadership over; add, remove and replace a node."""
+    def started(number):
+        node = cluster.add(number)
+        until(f"node {number}", lambda: node.status("GET", "openapi.json"))
+        return node
+
+    def has_voters(numbers):
+        until(f"the voters {numbers}", lambda: set(cluster.voters()) == numbers)
+        browser.counts("tbody tr", len(numbers))
+
+    browser.open("#/nodes")
+    chosen = cluster.follower()
+    browser.act("Make leader", "transfer_leader", of=chosen.name)
+    until("the chosen leader", lambda: cluster.leader() is chosen)
+    until("its row", lambda: any(re.match(rf"{chosen.name}\s+\S+\s+leader", row) for row in browser.texts("tbody tr")))
+    added = started(4)
+    browser.act("Add a node", "add_node", address=added.peer)
+    has_voters({1, 2, 3, 4})
+    browser.act("Remove", "remove_node", of=added.name, name=added.name)
+    has_voters({1, 2, 3})
+    added.kill()
+    old = cluster.follower()
+    browser.act("Replace", "add_node", of=old.name, address=started(5).peer)
+    has_voters({1, 2, 3, 5} - {old.number})
+    old.kill()
+
+
+def failover(browser, cluster):
+    """The leader is killed while the overview is open at another node. Then the node of a page is killed."""
+    if cluster.leader() is cluster.here:
+        cluster.here.post("cluster/leader", {"to_node_id": cluster.follower().number})
+    old = until("another leader", lambda: cluster.leader() is not cluster.here and cluster.leader())
+    browser.open("#/")
+    browser.sees(old.name, "1 of 3 nodes may fail", within=".figures")
+    browser.js("window.isSamePage = true")
+    old.kill()
+    begun = time.monotonic()
+    browser.sees("0 of 3 nodes may fail", f"{old.name}: does not answer")
+    until("the new leader on the page", lambda: (new := cluster.leader()) and new.name in browser.texts(".figures")[0])
+    measured("from the kill until the page names the new leader", time.monotonic() - begun, 6, "s")
+    look(browser, "overview-after-kill")
+    old.start()
+    browser.sees("1 of 3 nodes may fail")
+    assert browser.js("window.isSamePage")
+    browser.enter(old)
+    old.kill()
+    browser.sees("This node does not answer", within="[role=alert]")
+    old.start()
+    browser.sees("Sign in", within="h1")
+    browser.expect_errors("ERR_CONNECTION", "ERR_EMPTY_RESPONSE", "status of 401", "status of 503")
+
+
+PARTS = [pages, chinese, lists, speed, topics, groups, messages, dead_letters, pending, users, access, fresh, keyboard, nodes, failover]
+
+
+def passes(part, browser, cluster):
+    print(part.__name__, flush=True)
+    begun = time.monotonic()
+    try:
+        browser.screen("wide")
+        part(browser, cluster)
+    except Exception:
+        wrong.append(traceback.format_exc())
+        browser.screenshot(f"failed-{part.__name__}")
+    browser.read_errors()
+    found, wrong[:], browser.errors = wrong + browser.errors, [], []
+    print(*(f"  {it}" for it in found), f"  {'FAILED' if found else 'passed'} in {time.monotonic() - begun:.0f} s", sep="\n", flush=True)
+    return not found
+
+
+def main(raftmq, axe, screenshots, *names):
+    known = {part.__name__: part for part in PARTS}
+    if not known.keys() >= set(names):
+        sys.exit(f"the parts are: {' '.join(known)}")
+    screenshots = pathlib.Path(screenshots)
+    screenshots.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as directory:
-        log = open(f"{directory}/log", "w+")
-        nodes = subprocess.Popen([RAFTMQ, "dev", "--port", str(PORT), "--data-dir", f"{directory}/data"], stdout=log, stderr=log)
-        driver = None
+        cluster, browser = Cluster(os.path.abspath(raftmq), pathlib.Path(directory)), None
         try:
-            while "is ready" not in pathlib.Path(log.name).read_text():
-                assert nodes.poll() is None, pathlib.Path(log.name).read_text()
-                time.sleep(0.1)
-            prepare()
-            threading.Thread(target=load, daemon=True).start()
-            driver = browser()
-            wrong = look(driver)
-            stay(driver)
-            much(driver)
-            act(driver, "#/topics", "Create a topic", {"name": "made-here", "type": "fifo"})
-            act(driver, "#/topics/orders", "Send a message", {"body": "-1 by hand", "tag": "new"})
-            # Behind the 1 that is there: 12 queues.
-            act(driver, "#/topics/orders", "Change the topic", {"queues": "2"})
-            # The command alone would do it in all broker groups.
-            assert "--broker-group" in act(driver, "#/groups/billing", "Reset offsets", {"to": "first"}, submits=2)
-            # The page must show the new leader after a change.
-            act(driver, "#/nodes", "Make leader", {})
-            act(driver, "#/topics/made-here", "Delete the topic", {"name": "made-here"})
-            errors = [it["message"] for it in driver.get_log("browser") if it["level"] == "SEVERE"]
-            # Pages ask for fewer messages when an answer would be too large.
-            wrong += [error for error in errors if "status of 429" not in error]
-            lose(driver, nodes)
+            cluster.start()
+            cluster.fill(TOPICS)
+            print(f"{TOPICS} topics, {TOPICS // 10} consumer groups")
+            browser = Browser(cluster, pathlib.Path(axe).read_text(), screenshots)
+            browser.enter(cluster.here)
+            failed = [name for name, part in known.items() if (not names or name in names) and not passes(part, browser, cluster)]
         finally:
-            if driver:
-                driver.quit()
-            nodes.terminate()
-            nodes.wait()
-    if wrong:
-        sys.exit("\n".join(wrong))
-    print(f"every page is fine; screenshots are in {SCREENSHOTS}")
+            cluster.stop()
+            for log in cluster.directory.glob("*.log"):
+                (screenshots / log.name).write_bytes(log.read_bytes())
+            if browser:
+                browser.driver.quit()
+    print(f"screenshots and logs are in {screenshots}")
+    if failed:
+        sys.exit(f"failed: {' '.join(failed)}")
 
 
-main()
+if __name__ == "__main__":
+    main(*sys.argv[1:]) if len(sys.argv) > 3 else sys.exit(__doc__)

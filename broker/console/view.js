@@ -31,7 +31,7 @@ export const link = (text, ...parts) => h('a', { href: `#/${parts.map(encodeURIC
 
 /** A button for a change; none where nothing can be changed. In a table, `what` tells it from the buttons of other rows. */
 export const action = (text, onclick, what) =>
-  session.may_change && h('button', { type: 'button', 'aria-label': what && `${text}: ${what}`, onclick }, text);
+  session.may_change && h('button', { type: 'button', 'aria-haspopup': 'dialog', 'aria-label': what && `${text}: ${what}`, onclick }, text);
 
 export const note = (text, kind = '') => h('div', { class: `note ${kind}` }, h('p', {}, text));
 

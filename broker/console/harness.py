@@ -1,0 +1,374 @@
+"""What check.py works with: broker processes, the data and load of a small shop, and a browser."""
+
+import base64
+import hmac
+import http.client
+import itertools
+import json
+import math
+import os
+import random
+import shlex
+import shutil
+import socket
+import struct
+import subprocess
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+from selenium import webdriver
+from selenium.common.exceptions import StaleElementReferenceException, WebDriverException
+from selenium.webdriver.chrome.service import Service
+from selenium.webdriver.common.by import By
+from selenium.webdriver.support.ui import Select
+
+USER, SECRET = "admin", "open-sesame"
+PATIENCE_S = 60
+# A name of this machine that is not localhost.
+OTHER_NAME = "broker.test"
+# Width, height and colors.
+SCREENS = {"wide": (1200, 800, "light"), "phone": (400, 850, "dark")}
+# Exit code of a command that was understood, and found no server.
+UNAVAILABLE = 4
+
+
+class Refused(Exception):
+    """The API answered with an error."""
+
+
+def until(what, condition):
+    """Waits until a condition returns something, and returns that."""
+    end, error = time.monotonic() + PATIENCE_S, None
+    while time.monotonic() < end:
+        try:
+            if found := condition():
+                return found
+        except (OSError, Refused, StaleElementReferenceException) as raised:
+            error = raised
+        time.sleep(0.05)
+    raise AssertionError(f"waited in vain for {what}") from error
+
+
+def in_parallel(function, values):
+    with ThreadPoolExecutor(32) as pool:
+        return list(pool.map(function, values))
+
+
+class Node:
+    """A broker process."""
+
+    def __init__(self, cluster, number, members, *options):
+        self.cluster, self.number, self.name = cluster, number, f"broker-a-{number}"
+        self.client, self.peer, self.admin, self.http = (cluster.address(number, port) for port in range(4))
+        self.log = cluster.directory / f"node-{number}.log"
+        self.words = [
+            "broker", "--cluster", "shop", "--node-id", str(number), "--data-dir", cluster.directory / f"node-{number}",
+            "--members", ",".join(f"{it}={cluster.address(it, 1)}" for it in members), "--client-listen", self.client,
+            "--peer-listen", self.peer, "--admin-listen", self.admin, "--http-listen", self.http, *options,
+        ]
+        self.start()
+
+    def start(self):
+        self.process = self.cluster.run(self.words, self.log, RAFTMQ_LOG_FORMAT="json")
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()
+
+    def call(self, verb, path, fields=None, keys=f"{USER}:{SECRET}"):
+        connection = http.client.HTTPConnection(self.http, timeout=PATIENCE_S)
+        try:
+            body = fields if fields is None or isinstance(fields, bytes) else json.dumps(fields)
+            connection.request(verb, path, body, {"Authorization": f"Basic {base64.b64encode(keys.encode()).decode()}"})
+            answer = connection.getresponse()
+            text = answer.read().decode()
+        finally:
+            connection.close()
+        if answer.status >= 400:
+            raise Refused(answer.status, text)
+        return json.loads(text) if path.startswith("/v1/") else text
+
+    def get(self, path):
+        return self.call("GET", f"/v1/{path}")
+
+    def post(self, path, fields=None):
+        return self.call("POST", f"/v1/{path}", fields)
+
+    def status(self, verb, path, **others):
+        """The HTTP status of a request."""
+        try:
+            self.call(verb, f"/v1/{path}", **others)
+            return 200
+        except Refused as refused:
+            return refused.args[0]
+
+    def audited(self):
+        """What the browser's user has changed here: the name of each request but previews."""
+        lines = [json.loads(line) for line in self.log.read_text().split("\n")[:-1] if '"target":"audit"' in line]
+        done = [it for it in (line.get("fields", line) for line in lines) if it["message"] == "done" and it["user"] == USER]
+        return [it["request"] for it in done if "dry_run: true" not in it["asked"]]
+
+
+class Cluster:
+    """Three nodes with access control. The browser is at `here`, which is never stopped."""
+
+    def __init__(self, raftmq, directory):
+        self.raftmq, self.directory, self.processes, self.nodes = raftmq, directory, [], {}
+        self.stopped = threading.Event()
+        # Another checkout may be tested at the same time.
+        self.port = random.randrange(10_000, 19_000)
+
+    def start(self):
+        self.here, *_ = [self.add(number) for number in (1, 2, 3)]
+        until("three nodes", lambda: len(self.voters()) == 3 and self.leader())
+
+    def stop(self):
+        self.stopped.set()
+        for process in self.processes:
+            process.kill()
+            process.wait()
+
+    def address(self, number, port):
+        return f"127.0.0.1:{self.port + 10 * number + port}"
+
+    def run(self, words, log, **variables):
+        with open(log, "a") as file:
+            self.processes.append(subprocess.Popen([self.raftmq, *words], env=variables, stdout=subprocess.DEVNULL, stderr=file))
+        return self.processes[-1]
+
+    def add(self, number):
+        node = Node(self, number, sorted({1, 2, 3, number}), "--require-auth=true", "--first-user", f"{USER}:{SECRET}")
+        self.nodes[number] = node
+        return node
+
+    def voters(self):
+        """The role of each voter that is ready."""
+        statuses = {it["node_id"]: it.get("status") for it in self.here.get("cluster")["members"]}
+        return {number: it["role"] for number, it in statuses.items() if it and it["membership"] == "voter" and not it["not_ready"]}
+
+    def leader(self):
+        return next((self.nodes[number] for number, role in self.voters().items() if role == "leader"), None)
+
+    def follower(self):
+        """One that is not `here`."""
+        return next(self.nodes[number] for number, role in self.voters().items() if role == "follower" and number != 1)
+
+    def fill(self, topic_count):
+        """Gives each page something to show, and starts the load."""
+        post = self.here.post
+        post("topics", {"name": "orders", "queue_count": 4})
+        post("topics", {"name": "reminders", "message_types": ["DELAY"]})
+        post("topics", {"name": "transfers", "message_types": ["TRANSACTION"]})
+        post("topics/reminders/messages?delay_ms=86400000", {"cart": 17})
+        post("users", {"name": "checkout", "secret": {"key": SECRET}})
+        post("users/checkout/policies", {"added": [{"resource": "Topic:orders", "actions": ["Pub"]}]})
+        self.begin_transaction("transfers")
+        self.dead_letters("fraud-check", "payments", 3)
+        in_parallel(lambda it: post("topics", {"name": f"tenant-{it:05}-events", "queue_count": 1}), range(topic_count))
+        in_parallel(lambda it: self.reader(f"tenant-{it:05}-sync", f"tenant-{it:05}-events"), range(topic_count // 10))
+        # The first one cannot keep up.
+        for group, rate in [("billing", 15), ("shipping", 0)]:
+            post("groups", {"name": group, "receive_rate_max": rate})
+            words = ["message", "receive", "orders", "--group", group, "--count", "1000000000", "--wait", "1h", "--endpoint", self.here.client]
+            self.run(words, self.directory / f"{group}.log", RAFTMQ_ACCESS_KEY=USER, RAFTMQ_SECRET_KEY=SECRET)
+        for first in range(4):
+            threading.Thread(target=self.send_orders, args=[first], daemon=True).start()
+        until("consumers", lambda: self.here.get("groups/billing")["progress"] and self.here.get("groups/shipping")["progress"])
+
+    def send_orders(self, first):
+        """One of four senders. Together they send up to 30 messages a second, in waves."""
+        for number in itertools.count(first, 4):
+            if self.stopped.wait(1 / (5 + 2.5 * math.sin(time.time() / 100))):
+                return
+            try:
+                self.here.post(f"topics/orders/messages?keys=order-{number}&tag=paid", {"order": number, "total": 19.9, "currency": "EUR"})
+            except (OSError, Refused):
+                pass  # A leader is killed on purpose.
+
+    def reader(self, group, topic, **settings):
+        """Makes a consumer group that receives once and acknowledges nothing."""
+        self.here.post("groups", {"name": group, "start": {"kind": "FIRST"}, **settings})
+        return self.receive(group, topic)
+
+    def receive(self, group, topic):
+        return until("a receive", lambda: self.here.post(f"groups/{group}/topics/{topic}/receive?count=32&invisible_ms=10000"))["messages"]
+
+    def dead_letters(self, group, topic, count):
+        """Makes a topic, and a group that gives up on its messages. Their tags are `card` and `wire` in turn."""
+        self.here.post("topics", {"name": topic, "queue_count": 1})
+        for number in range(count):
+            path = f"topics/{topic}/messages?keys=payment-{number}&tag={['card', 'wire'][number % 2]}"
+            self.here.post(path, {"payment": number, "amount": 249.5, "currency": "EUR"})
+        self.reader(group, topic, max_attempts=1)
+        until("dead letters", lambda: not self.receive(group, topic) and self.dead_count(group) == count)
+
+    def dead_count(self, group):
+        return sum(it["count"] for it in self.here.get("dead-letters")["queues"] if it["group"] == group)
+
+    def begin_transaction(self, topic):
+        """Sends a half message as a RocketMQ 4 client does: neither the API nor a command can."""
+        body, properties = b'{"transfer": 1}', "TRAN_MSG\1true\2PGROUP\1bank\2UNIQ_KEY\1C0A8000100002A9F0000000000000001\2"
+        fields = {"AccessKey": USER, "producerGroup": "bank", "topic": topic, "defaultTopic": "TBW102", "defaultTopicQueueNums": "4",
+                  "queueId": "0", "sysFlag": "4", "bornTimestamp": str(int(time.time() * 1000)), "flag": "0", "properties": properties}
+        signed = "".join(value for _, value in sorted(fields.items())).encode() + body
+        fields["Signature"] = base64.b64encode(hmac.digest(SECRET.encode(), signed, "sha1")).decode()
+        header = json.dumps({"code": 10, "language": "JAVA", "version": 400, "opaque": 1, "flag": 0, "extFields": fields}).encode()
+        with socket.create_connection(self.leader().client.split(":"), PATIENCE_S) as connection:
+            connection.sendall(struct.pack(">II", 4 + len(header) + len(body), len(header)) + header + body)
+            answer = connection.recv(4096)
+        assert b'"code":0' in answer, answer
+
+
+# Notes when a page is complete. Each of its parts says `…` until it is there.
+WATCH = """
+window.isLoaded = () => document.evaluate("//h1 and not(//main//*[.='…'])", document, null, XPathResult.BOOLEAN_TYPE).booleanValue;
+new MutationObserver(() => { window.loadedMs ??= isLoaded() ? performance.now() : null; }).observe(document, { childList: true, subtree: true });
+"""
+
+
+class Browser:
+    def __init__(self, cluster, axe, screenshots):
+        self.cluster, self.axe, self.screenshots, self.errors = cluster, axe, screenshots, []
+        options = webdriver.ChromeOptions()
+        options.binary_location = shutil.which("chromium") or shutil.which("chromium-browser")
+        for argument in [
+            "--headless=new", "--disable-dev-shm-usage", "--disable-gpu", "--lang=en", "--no-proxy-server", "--no-first-run",
+            "--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-default-apps",
+            f"--host-resolver-rules=MAP {OTHER_NAME} 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+            # Chromium has no sandbox for root.
+            *(["--no-sandbox"] if os.geteuid() == 0 else []),
+        ]:
+            options.add_argument(argument)
+        options.set_capability("goog:loggingPrefs", {"browser": "SEVERE"})
+        self.driver = webdriver.Chrome(options=options, service=Service(shutil.which("chromedriver")))
+        self.driver.set_script_timeout(PATIENCE_S)
+        self.prepare_window()
+
+    def prepare_window(self):
+        self.driver.execute_cdp_cmd("Page.addScriptToEvaluateOnNewDocument", {"source": WATCH})
+        self.screen("wide")
+
+    def screen(self, name):
+        width, height, colors = SCREENS[name]
+        self.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False})
+        self.driver.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": [{"name": "prefers-color-scheme", "value": colors}]})
+
+    def js(self, expression, *values):
+        return self.driver.execute_script(f"return {expression}", *values)
+
+    def read_errors(self):
+        """Adds what is new in the browser's console to `errors`. Returns whether a network interface came or went meanwhile,
+        at which Chromium drops its requests, also those to loopback."""
+        new = [it["message"] for it in self.driver.get_log("browser")]
+        self.errors += [it for it in new if "ERR_NETWORK_CHANGED" not in it]
+        return any("ERR_NETWORK_CHANGED" in it for it in new)
+
+    def expect_errors(self, *texts):
+        """The browser's console must have an error with one of these texts. They are then forgotten."""
+        expected = lambda error: any(text in error for text in texts)
+        until(f"an error with {texts}", lambda: self.read_errors() or any(map(expected, self.errors)))
+        self.errors = [it for it in self.errors if not expected(it)]
+
+    def open(self, address, host=None):
+        """Loads a page anew. Returns the milliseconds until it was complete."""
+        for _ in range(5):
+            # Otherwise only the part behind the # changes.
+            self.driver.get("about:blank")
+            try:
+                self.driver.get(f"http://{host or self.cluster.here.http}/{address}")
+            except WebDriverException as error:
+                if "ERR_NETWORK_CHANGED" not in error.msg:
+                    raise
+                continue
+            took_ms, is_broken = until(address, lambda: any(state := (self.js("window.loadedMs"), self.read_errors())) and state)
+            if not is_broken:
+                return took_ms
+        raise AssertionError(f"the network changed each time that {address} was loaded")
+
+    def texts(self, selector):
+        return self.js("[...document.querySelectorAll(arguments[0])].map((it) => it.innerText)", selector)
+
+    def sees(self, *texts, within="main"):
+        for text in texts:
+            until(f"{text!r} in {within}", lambda: any(text in it for it in self.texts(within)))
+
+    def counts(self, selector, count):
+        until(f"{count} of {selector}", lambda: len(self.texts(selector)) == count)
+
+    def press(self, text, of=None):
+        """Clicks the first button or link with this text. `of` names its row."""
+        label = f"[@aria-label='{text}: {of}']" if of else ""
+        path = f"(//button|//a)[.='{text}'][not(@disabled or @hidden)]{label}"
+        until(text, lambda: any(it.click() or True for it in self.driver.find_elements(By.XPATH, path)))
+
+    def fill(self, within, **fields):
+        for name, value in fields.items():
+            field = self.driver.find_element(By.CSS_SELECTOR, f"{within} :is([name={name}], #{name})")
+            if field.tag_name == "select":
+                Select(field).select_by_value(value)
+            elif value is True:
+                field.click()
+            elif field.get_attribute("type") == "datetime-local":
+                # The keys for it depend on the locale.
+                self.js("arguments[0].value = arguments[1], arguments[0].dispatchEvent(new Event('input', { bubbles: true }))", field, value)
+            else:
+                field.clear()
+                field.send_keys(value)
+
+    def sign_in(self, user=USER, secret=SECRET):
+        self.sees("Sign in", within="h1")
+        self.fill("main", access_key=user, secret_key=secret)
+        self.press("Sign in")
+
+    def enter(self, node):
+        """Signs in at a node."""
+        self.open("#/", node.http)
+        self.sign_in()
+        self.sees("Sign out", within="header")
+        self.expect_errors("status of 401")
+
+    def try_command(self, within):
+        """The command that is shown must name this node, and `raftmq` must understand it. Returns it."""
+        [line], here = self.texts(f"{within} .command"), self.cluster.here
+        name, *words = shlex.split(line)
+        assert name == "raftmq" and (f"--admin {here.admin}" in line or f"--endpoint {here.client}" in line), line
+        words = ["127.0.0.1:1" if word in (here.admin, here.client) else word for word in words]
+        tried = subprocess.run([self.cluster.raftmq, *words], env={}, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=PATIENCE_S)
+        assert tried.returncode == UNAVAILABLE, f"{line}: {tried.stderr}"
+        return line
+
+    def act(self, button, request, of=None, preview=None, **fields):
+        """Presses a button, fills in its dialog and submits it. The audit log must get a line for `request`. Returns the command."""
+        audited = lambda: self.cluster.here.audited().count(request)
+        before = audited()
+        self.press(button, of)
+        self.fill("dialog", **fields)
+        command = self.try_command("dialog")
+        if preview:
+            self.press("Show what would happen")
+            self.sees(preview, within="dialog [aria-live]")
+            assert audited() == before, "the preview changed something"
+        self.driver.find_element(By.CSS_SELECTOR, "dialog button.main").click()
+        until(f"the end of {button}", lambda: self.js("!!document.querySelector('[role=alert]') || !document.querySelector('dialog') && isLoaded()"))
+        assert not self.texts("[role=alert]"), self.texts("[role=alert]")
+        until(f"{request} in the audit log", lambda: audited() > before)
+        return command
+
+    def faults(self):
+        """What is wrong with what is shown: an alert, more width than the screen has, or what axe-core finds."""
+        found = self.texts("[role=alert]")
+        for size in ["200%", ""]:
+            self.js("document.documentElement.style.fontSize = arguments[0]", size)
+            if self.js("[document.documentElement, ...document.querySelectorAll('dialog')].some((it) => it.scrollWidth > it.clientWidth + 1)"):
+                found.append(f"too wide with text at {size or '100%'}")
+        if not self.js("'axe' in window"):
+            self.driver.execute_script(self.axe)
+        violations = self.js("axe.run({ resultTypes: ['violations'] }).then((it) => it.violations)")
+        return found + [f"{it['id']}: {it['nodes'][0]['html']}" for it in violations]
+
+    def screenshot(self, name):
+        width, height = self.js("[innerWidth, document.querySelector('dialog') ? innerHeight : Math.min(document.body.scrollHeight, 1600)]")
+        clip = {"x": 0, "y": 0, "width": width, "height": height, "scale": 1}
+        taken = self.driver.execute_cdp_cmd("Page.captureScreenshot", {"clip": clip, "captureBeyondViewport": True})
+        (self.screenshots / f"{name}.png").write_bytes(base64.b64decode(taken["data"]))
