@@ -169,7 +169,6 @@ part_groups() {
     timeout 10m kubectl --namespace "$namespace" exec raftmq-broker-1 -- raftmq cluster drain-group broker-a
     touch stop-go-fifo
     change --set groups.broker-a=null
-    k delete pods --selector app.kubernetes.io/component=broker --grace-period=1
     k delete pvc --selector app.kubernetes.io/component=broker
     pause_for_routes
     end_load none
