@@ -51,6 +51,7 @@ use crate::consume::Position;
 use crate::consume::Pulled;
 use crate::consume::QueryOffset;
 use crate::log::Record;
+use crate::node::Node;
 use crate::node::clients::ClientKind;
 use crate::node::clients::Member;
 use crate::node::clients::Profile;
@@ -172,7 +173,7 @@ impl MessagingService {
             Ok(caller) => carry_out(caller, request.into_inner()).await,
             Err(refusal) => Err(refusal),
         };
-        record(call, started, answer.as_ref().err());
+        record(&self.service.node, call, started, answer.as_ref().err());
         let answer =
             answer.unwrap_or_else(|refusal| A::default().with_status(codes::status(&refusal)));
         Ok(match held.counting(answer.encoded_len()).await {
@@ -369,15 +370,9 @@ fn parse_timeout(text: &str) -> Option<Duration> {
     })
 }
 
-fn record(call: &'static str, started: std::time::Instant, refused: Option<&Refusal>) {
+fn record(node: &Node, call: &'static str, started: std::time::Instant, refused: Option<&Refusal>) {
     let code = refused.map_or("ok", |refusal| codes::code(refusal).as_str_name());
-    metrics::histogram!(
-        "rocketmq_rpc_latency_milliseconds",
-        "protocol_type" => "grpc",
-        "request_code" => call,
-        "response_code" => code
-    )
-    .record(started.elapsed().as_secs_f64() * 1e3);
+    node.record_request("grpc", call, code, started.elapsed());
     if let Some(refusal) = refused {
         tracing::debug!(call, code, reason = %refusal, "refused");
     }
@@ -467,7 +462,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             };
             let received = received.await;
             drop(request_bytes);
-            record("receive_message", started, received.as_ref().err());
+            record(&service.node, "receive_message", started, received.as_ref().err());
             let parts = receive::received(&request, received);
             // Polled to the end means that everything went to the client's connection.
             let sent = std::iter::from_fn(move || {
@@ -556,7 +551,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             self.service.pull(&caller, &pull).await
         };
         let pulled: Result<Pulled, Refusal> = pulled.await;
-        record("pull_message", started, pulled.as_ref().err());
+        record(&self.service.node, "pull_message", started, pulled.as_ref().err());
         let topic = request.message_queue.and_then(|queue| queue.topic).unwrap_or_default();
         let parts = receive::pulled(topic, pulled);
         Ok(held.with(Box::pin(futures::stream::iter(parts.map(Ok)))))
@@ -710,7 +705,6 @@ mod tests {
 
     use super::*;
     use crate::broker::assemble_alone;
-    use crate::node::Node;
     use crate::state::command::Command;
 
     async fn create_topics(node: &Node, numbers: Range<u32>) {

@@ -127,6 +127,24 @@ impl Node {
         self.own_labels().into_iter().map(|(key, value)| Label::new(key, value)).collect()
     }
 
+    /// Records how long a request of a client took. Dashboards for RocketMQ select it by the labels of the node.
+    pub(crate) fn record_request(
+        &self,
+        protocol: &'static str,
+        request: &'static str,
+        response: &'static str,
+        took: Duration,
+    ) {
+        let mut labels = self.labels();
+        labels.extend([
+            Label::new("protocol_type", protocol),
+            Label::new("request_code", request),
+            Label::new("response_code", response),
+        ]);
+        metrics::histogram!("rocketmq_rpc_latency_milliseconds", labels)
+            .record(took.as_secs_f64() * 1e3);
+    }
+
     /// The group with all its topics, for name servers. `None`: the node is shutting down.
     pub(crate) async fn route(&self) -> Option<GroupRoute> {
         // To copy 100,000 topics takes long: not on a thread that serves clients.

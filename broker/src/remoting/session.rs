@@ -467,7 +467,7 @@ impl Session {
             answered = Err(too_many_answers().into());
         }
         turn.end();
-        Self::respond(&request, answered, caller.answer, started)
+        self.respond(&request, answered, caller.answer, started)
     }
 
     /// Answers single sends that are alike with one call. `None`: each needs a call of its own.
@@ -483,13 +483,14 @@ impl Session {
         }
         let answered = produce::send_merged(self, &caller, requests).await?;
         let answers = requests.iter().zip(answered).map(|(request, answered)| {
-            Self::respond(request, answered, caller.answer.clone(), started)
+            self.respond(request, answered, caller.answer.clone(), started)
         });
         Some(answers.collect())
     }
 
     /// Counts the outcome of a request, and makes its answer, unless the client gets none.
     fn respond(
+        &self,
         request: &Frame,
         answered: Result<Frame, Refused>,
         held: Arc<HeldAnswer>,
@@ -499,13 +500,8 @@ impl Session {
             Ok(response) => (codes::outcome(response.code), response),
             Err(refused) => (refused.outcome, request.refusal(refused.code, refused.text)),
         };
-        metrics::histogram!(
-            "rocketmq_rpc_latency_milliseconds",
-            "protocol_type" => "remoting",
-            "request_code" => codes::name(request.code),
-            "response_code" => outcome
-        )
-        .record(started.elapsed().as_secs_f64() * 1e3);
+        let name = codes::name(request.code);
+        self.service.node.record_request("remoting", name, outcome, started.elapsed());
         if frame.code != codes::SUCCESS {
             tracing::debug!(
                 code = request.code,
