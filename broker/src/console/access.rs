@@ -22,6 +22,8 @@ use axum::response::IntoResponse;
 use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use md5::Digest;
+use md5::Md5;
 use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
 use raftmq_listener::ARRIVAL_MAX;
@@ -55,9 +57,14 @@ const ONLY_FIGURES: &str = "access control is off, so this port only shows figur
                             require_auth = true and sign in. If only this machine can reach the port, open it as \
                             localhost";
 
-/// Browsers that are signed in, by the secret in their cookie.
+/// Browsers that are signed in, by the [`digest`] of the secret in their cookie.
 #[derive(Default)]
-pub(super) struct Sessions(Mutex<HashMap<String, Session>>);
+pub(super) struct Sessions(Mutex<HashMap<[u8; 16], Session>>);
+
+/// A map does not compare its keys in constant time. How long it takes for a digest tells nothing about the secret.
+fn digest(id: &str) -> [u8; 16] {
+    Md5::digest(id).into()
+}
 
 struct Session {
     /// Of the request that signed in.
@@ -74,17 +81,17 @@ impl Sessions {
         sessions.retain(|_, session| session.begun.elapsed() < SIGNED_IN_FOR);
         if sessions.len() >= SESSIONS_MAX {
             let oldest = sessions.iter().min_by_key(|(_, session)| session.begun);
-            if let Some(id) = oldest.map(|(id, _)| id.clone()) {
-                sessions.remove(&id);
+            if let Some(key) = oldest.map(|(key, _)| *key) {
+                sessions.remove(&key);
             }
         }
-        sessions.insert(id.clone(), session);
+        sessions.insert(digest(&id), session);
         id
     }
 
     fn access(&self, node: &Node, id: &str) -> Option<Access> {
         let sessions = self.0.lock();
-        let session = sessions.get(id).filter(|it| it.begun.elapsed() < SIGNED_IN_FOR)?;
+        let session = sessions.get(&digest(id)).filter(|it| it.begun.elapsed() < SIGNED_IN_FOR)?;
         (!node.has_old_key(&session.access)).then(|| session.access.clone())
     }
 }
@@ -238,7 +245,7 @@ pub(super) async fn sign_in(State(console): State<Console>, request: Request) ->
 pub(super) async fn sign_out(State(console): State<Console>, parts: Parts) -> Response {
     let node = &console.service.node;
     if let Some(id) = cookie(node, &parts.headers).filter(|_| !is_of_other_site(&parts.headers)) {
-        console.sessions.0.lock().remove(id);
+        console.sessions.0.lock().remove(&digest(id));
     }
     cookie_response(&parts, node, "", Duration::ZERO)
 }
