@@ -1,33 +1,47 @@
-//! Only brokers register. A process of its own, since this one has the certificate of a node.
+//! With TLS only brokers register, limits hold, and renewed files come into use. A process of its own, since this one has the certificate of a node.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+
+use std::time::Duration;
+use std::time::UNIX_EPOCH;
 
 use metrics_exporter_prometheus::PrometheusBuilder;
 use raftmq_listener::Authority;
 use raftmq_listener::Tls;
 use raftmq_namesrv::Config;
 use raftmq_namesrv::NameServer;
+use raftmq_namesrv::route_table::TOPICS_MAX;
+use raftmq_namesrv::route_table::TOPICS_OWN;
 use raftmq_proto::raftmq::GroupRoute;
 use raftmq_proto::raftmq::RegisterRequest;
 use raftmq_proto::raftmq::RouteMember;
+use raftmq_proto::raftmq::RouteTopic;
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
+use raftmq_proto::route::to_be_created;
 use raftmq_proto::v2::QueryRouteRequest;
+use raftmq_proto::v2::Resource;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use tokio::io::AsyncReadExt;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 use tonic::Code;
 use tonic::transport::Endpoint;
 
 #[tokio::test]
-async fn a_registration_needs_the_certificate_of_a_node_and_a_question_needs_none() {
+async fn only_nodes_register_limits_hold_and_renewed_files_come_into_use() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name);
     let authority = Authority::new().unwrap();
-    let node = authority.node(&[]).unwrap();
+    let issue = || {
+        let node = authority.node(&[]).unwrap();
+        std::fs::write(path("tls.crt"), node.certificate).unwrap();
+        std::fs::write(path("tls.key"), node.key).unwrap();
+    };
+    issue();
+    let now_s = || UNIX_EPOCH.elapsed().unwrap().as_secs();
+    let issued_s = now_s();
     std::fs::write(path("ca.crt"), authority.own().unwrap().certificate).unwrap();
-    std::fs::write(path("tls.crt"), node.certificate).unwrap();
-    std::fs::write(path("tls.key"), node.key).unwrap();
     let config = Config {
         listen: "127.0.0.1:0".to_owned(),
         http_listen: "127.0.0.1:0".to_owned(),
@@ -50,9 +64,10 @@ async fn a_registration_needs_the_certificate_of_a_node_and_a_question_needs_non
         group: "a".to_owned(),
         leader_id: 1,
         members: vec![member],
+        topics: vec![RouteTopic { queue_count: 512, ..to_be_created("demo") }],
         ..GroupRoute::default()
     };
-    let register = || RegisterRequest { route: Some(route.clone()), ttl_ms: 5_000 };
+    let register = || RegisterRequest { route: Some(route.clone()), ttl_ms: 60_000 };
     let stranger = endpoint.connect_lazy();
     let refused = NameServerClient::new(stranger.clone()).register(register()).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unauthenticated, "{refused}");
@@ -63,8 +78,61 @@ async fn a_registration_needs_the_certificate_of_a_node_and_a_question_needs_non
     let mut broker = NameServerClient::new(raftmq_listener::channel(&endpoint));
     assert_eq!(broker.register(register()).await.unwrap().into_inner().refusal, "");
 
+    // A certificate lifts no limit, and a group that is refused takes nothing from another one.
+    let topics = vec![to_be_created("demo"); TOPICS_MAX + TOPICS_OWN + 1];
+    for (route, expected) in [
+        (GroupRoute { term: u64::MAX, ..route.clone() }, "is not believed"),
+        (GroupRoute { group: "greedy".to_owned(), topics, ..route.clone() }, "are too many"),
+    ] {
+        let request = RegisterRequest { route: Some(route), ttl_ms: 60_000 };
+        let refusal = broker.register(request).await.unwrap().into_inner().refusal;
+        assert!(refusal.contains(expected), "{refusal}");
+    }
+    assert_eq!(broker.register(register()).await.unwrap().into_inner().refusal, "");
+
+    // Without a window this client reads no answers. They would be more than one connection may hold.
+    let deaf = raftmq_listener::channel(&endpoint.clone().initial_stream_window_size(0));
+    let topic = Some(Resource { name: "demo".to_owned(), ..Resource::default() });
+    let query = QueryRouteRequest { topic, ..QueryRouteRequest::default() };
+    let mut unread = JoinSet::new();
+    for _ in 0..1000 {
+        let (mut client, query) = (MessagingServiceClient::new(deaf.clone()), query.clone());
+        unread.spawn(async move { client.query_route(query).await.is_ok() });
+    }
+    let full = async {
+        while !metrics.render().contains(r#"raftmq_requests_refused_total{cause="answers"}"#) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(50), full).await.expect("answers have no limit");
+    let answer = client.query_route(query).await.unwrap().into_inner();
+    assert_eq!(answer.message_queues.len(), 512, "{:?}", answer.status);
+    unread.shutdown().await;
+
     // The port for metrics speaks TLS, too: it answers a wrong handshake with an alert.
     let mut scraper = TcpStream::connect(server.http_address()).await.unwrap();
     scraper.write_all(&[0x16, 3, 1, 0, 4, 0, 0, 0, 0]).await.unwrap();
     assert_eq!(scraper.read_u8().await.unwrap(), 0x15);
+
+    // Nobody tells the server of new files. A certificate counts time in seconds.
+    let before = expiry(&server).await;
+    while now_s() == issued_s {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    issue();
+    tokio::time::pause();
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    tokio::time::resume();
+    assert!(expiry(&server).await > before, "the old certificate is in use after a minute");
+}
+
+/// When the certificate of the server ends, as a scrape tells it.
+async fn expiry(server: &NameServer) -> f64 {
+    let mut scraper = TcpStream::connect(server.http_address()).await.unwrap();
+    scraper.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
+    let mut page = String::new();
+    scraper.read_to_string(&mut page).await.unwrap();
+    let mut series = page.lines().filter(|it| it.starts_with("raftmq_certificate_expiry_seconds"));
+    let (_, seconds) = series.find_map(|it| it.split_once("tls.crt\"} ")).expect(&page);
+    seconds.parse().unwrap()
 }

@@ -189,7 +189,17 @@ fn the_log_tells_what_operators_did_and_who_was_refused_but_no_secrets() {
         });
     }
     let log = cluster.nodes[0].log();
-    assert!(!log.contains("not-for-logs"), "{log}");
+    let page = cluster.nodes[0].http_get("/metrics");
+    // Dashboards for RocketMQ select every metric by its cluster.
+    let latency = page.lines().find(|line| line.starts_with("rocketmq_rpc_latency"));
+    assert!(latency.is_some_and(|line| line.contains("cluster=")), "{page}");
+    let mut print = command(&["broker", "--print-config"]);
+    let printed = print.env("RAFTMQ_FIRST_USER", "admin:not-for-logs").output().unwrap();
+    let printed = printed.out() + &printed.err();
+    for (text, expected) in [(log, "audit"), (page, "raftmq_build_info"), (printed, "node_id = 1")]
+    {
+        assert!(text.contains(expected) && !text.contains("not-for-logs"), "{text}");
+    }
 
     // The files of the node hold them: other users of this machine cannot read those.
     for file in std::fs::read_dir(&cluster.nodes[0].dir).unwrap() {
