@@ -14,7 +14,7 @@ here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 lab=${K8S_LAB:-$here/../../shared/k8s}
 target=${CARGO_TARGET_DIR:-$here/../target}
 binary=$(realpath -m "${BINARY:-$target/release/raftmq}")
-parts=${PARTS:-install kill upgrade addresses balancer scale volume drain groups disks}
+parts=${PARTS:-install kill restart upgrade addresses balancer scale volume drain groups disks}
 domain=mq.example.com
 
 # helm test passes, also as another user than the image's. A second group restarts nobody.
@@ -31,18 +31,17 @@ part_install() {
     same "pods and their restarts" "$before" "$(processes | grep -v broker-b)"
 }
 
-# The leader goes in three ways, a name server goes, and all brokers restart.
+# The leader goes in two ways that leave clients no time to move.
 part_kill() {
     install
     start_load
     local way old pod container
-    for way in "delete the pod" "delete the pod without grace" "kill the process"; do
+    for way in "delete the pod without grace" "kill the process"; do
         old=$(leader)
         pod=raftmq-broker-$old
         container=$(container "$pod")
         note "$way of the leader, $pod"
         case $way in
-            "delete the pod") k delete pod "$pod" ;;
             # Even this pod has the time to hand over. A killed process has not.
             *grace) k delete pod "$pod" --grace-period=1 ;;
             *) ctr_ task kill --signal SIGKILL "$container" ;;
@@ -51,7 +50,13 @@ part_kill() {
         [ "$(leader)" != "$old" ] || fail "node $old still leads"
         pause_for_routes
     done
-    note "delete a name server, and restart all brokers"
+    end_load fifo
+}
+
+# A name server goes, and all brokers restart.
+part_restart() {
+    install
+    start_load
     k delete pod raftmq-namesrv-0 > /dev/null
     k rollout restart statefulset/raftmq-broker > /dev/null
     settle
@@ -132,7 +137,7 @@ part_volume() {
     raftmq cluster transfer-leader --to 2
     raftmq group create late > /dev/null
     raftmq message receive early --group late | grep "sent before the loss"
-    end_load 'fifo|^go'
+    end_load
 }
 
 # There is no other machine, so the pods that went first stay pending, and their budgets must refuse all other evictions.
@@ -151,7 +156,7 @@ part_drain() {
     kubectl uncordon "$K8S_NODE"
     settle
     same voters "1 2 3" "$(voters)"
-    end_load 'fifo|^go'
+    end_load
 }
 
 # One group, three, two. The group that goes is the first, which has the topics of type fifo.
@@ -171,7 +176,7 @@ part_groups() {
     change --set groups.broker-a=null
     k delete pvc --selector app.kubernetes.io/component=broker
     pause_for_routes
-    end_load none
+    end_load
 }
 
 # Each node has a disk of its own that writes 1 MiB/s. N groups must store at least 0.8 N times as much as one.
@@ -329,9 +334,9 @@ start_load() {
     note "clients send and receive"
 }
 
-# end_load [TOPICS]: where sends may have failed. Ordered ones do while their node is away.
+# end_load [TOPICS]: where sends may have failed.
 end_load() {
-    echo "${1:-fifo}" > stopping
+    echo "${1:-none}" > stopping
     mv stopping stop
     local code=0
     wait $load || code=$?

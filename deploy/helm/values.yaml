@@ -24,7 +24,7 @@ broker:
   env: {}
   # The first two digits of the ports with external.access nodePorts: 30, 31 or 32, another one for each group.
   nodePorts: 30
-  # How long a pod that is to stop waits for the other nodes of its group to be ready.
+  # How long a pod that is to stop waits for the other nodes of its group to be ready. Then clients get 35 s to move.
   drainSeconds: 240
 
 namesrv:

@@ -188,7 +188,7 @@ impl Node {
             node_id: member.node_id,
             broker_name: format!("{}-{}", self.config.broker_group, member.node_id),
             client_address: member.client_address,
-            is_silent: member.silent,
+            is_silent: member.silent || member.draining,
             remoting_port: member.remoting_port,
         });
         GroupRoute {

@@ -54,7 +54,9 @@ Examples:
 
 /// Between two questions how far a change of members is.
 const ASK_INTERVAL: Duration = Duration::from_millis(500);
-/// How long such a change may go without an answer: an election, or a leader that restarts.
+/// Between two requests to let a node stop. Each holds for 15 s.
+const RENEW_INTERVAL: Duration = Duration::from_secs(4);
+/// How long a change of members may go without an answer: an election, or a leader that restarts.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// Show the nodes of a cluster; add, remove, replace and drain them.
@@ -82,17 +84,20 @@ enum Verb {
         #[arg(long, value_name = "NODE ID")]
         from: Option<u64>,
     },
-    /// Prepare to stop a node: hand leadership over, and wait until the broker group can spare it
+    /// Prepare to stop a node: hand leadership over, and move clients to the other nodes
     ///
     /// The broker group can spare one node at a time, while all others are ready. End the node's process within 15 s: after that,
-    /// another one may stop. Only the leader changes: there is nothing to undo.
+    /// clients come back, and another node may stop. There is nothing to undo.
     DrainNode {
         /// The node that is to stop
         #[arg(env = "RAFTMQ_NODE_ID")]
         node_id: u64,
-        /// Give up after this time
+        /// Give up if the broker group cannot spare the node within this time
         #[arg(long, default_value = "4m", value_parser = quantity::duration, value_name = "DURATION")]
         wait: Duration,
+        /// Then wait for clients to fetch routes without the node. They do every 30 s
+        #[arg(long, default_value = "35s", value_parser = quantity::duration, value_name = "DURATION")]
+        wait_for_clients: Duration,
     },
     /// Add a node, and wait until it has copied everything and votes
     ///
@@ -153,8 +158,8 @@ pub async fn run(args: ClusterArgs) -> Result<(), Failure> {
             let leader_id = transferred.leader_id;
             output.print(&json!({ "leader_id": leader_id }), |_| format!("node {leader_id} leads"))
         }
-        Verb::DrainNode { node_id, wait } => {
-            drain_node(&admin, output, node_id, wait).await?;
+        Verb::DrainNode { node_id, wait, wait_for_clients } => {
+            drain_node(&admin, output, node_id, wait, wait_for_clients).await?;
             output.print(&json!({ "drained_node_id": node_id }), |_| {
                 format!("the broker group can spare node {node_id}")
             })
@@ -189,16 +194,19 @@ pub async fn run(args: ClusterArgs) -> Result<(), Failure> {
     }
 }
 
-/// Hands leadership over, and waits until the group can spare a node.
+/// Hands leadership over, and waits until the group can spare a node and routes have left it out for `wait_for_clients`.
 async fn drain_node(
     admin: &Admin,
     output: OutputArgs,
     node_id: u64,
     wait: Duration,
+    wait_for_clients: Duration,
 ) -> Result<(), Failure> {
     let begun = Instant::now();
     let mut led = begun;
-    let mut progress = Progress::new(output, 1);
+    // When the leader first and last let the node stop, without a gap in which routes may have had it.
+    let mut allowed: Option<(Instant, Instant)> = None;
+    let mut progress = Progress::new(output, wait_for_clients.as_secs().max(1));
     loop {
         let request = ClusterStatusRequest {};
         let asked = admin.call(request, AdminClient::cluster_status).await;
@@ -232,7 +240,17 @@ async fn drain_node(
             missing.extend(let_stop.err().map(|error| error.to_string()));
         }
         if missing.is_empty() {
-            return Ok(());
+            let unbroken = allowed.filter(|(_, last)| last.elapsed() < 3 * RENEW_INTERVAL);
+            let since = unbroken.map_or_else(Instant::now, |(since, _)| since);
+            allowed = Some((since, Instant::now()));
+            let left = wait_for_clients.saturating_sub(since.elapsed());
+            // Routes have only voters, and an only node has nobody to take its clients.
+            if left.is_zero() || !may_stop || broker_group.members.len() == 1 {
+                return Ok(());
+            }
+            progress.show(since.elapsed().as_secs(), "clients move to the other nodes");
+            tokio::time::sleep(left.min(RENEW_INTERVAL)).await;
+            continue;
         }
         let missing = missing.join(", ");
         // Without a leader for so long, the group serves nobody, whether this node runs or not.

@@ -3,10 +3,14 @@
 
 use std::process::Command;
 use std::time::Duration;
+use std::time::Instant;
 
+use raftmq::client::Route;
+use raftmq::client::probe;
 use serde_json::Value;
 
 use crate::cluster::Cluster;
+use crate::cluster::Node;
 use crate::cluster::Outcome;
 use crate::cluster::command;
 use crate::cluster::spawn;
@@ -185,7 +189,7 @@ fn a_node_is_spared_only_while_all_others_are_ready() {
     let mut cluster = Cluster::start(3);
     let first = cluster.leader();
     let first_id = cluster.nodes[first].id;
-    cluster.ok(&format!("cluster drain-node {first_id}"));
+    cluster.ok(&format!("cluster drain-node {first_id} --wait-for-clients 0s"));
     let next = cluster.leader();
     assert_ne!(next, first);
     let second_id = 6 - first_id - cluster.nodes[next].id;
@@ -210,6 +214,34 @@ fn a_node_is_spared_only_while_all_others_are_ready() {
         let is_silent = answer.contains("has not heard from a leader");
         (answer.starts_with("HTTP/1.0 503") && is_silent).then_some(())
     });
+}
+
+#[test]
+fn routes_leave_out_a_node_while_it_is_drained() {
+    let cluster = Cluster::start(3);
+    cluster.ok("topic create t");
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let drained = &cluster.nodes[cluster.leader()];
+    let all_routes_have_it = |expected: bool| {
+        let agrees = |node: &Node| {
+            let route = runtime.block_on(probe::route(&node.client(), "t"));
+            let has_it =
+                |route: Route| route.brokers.iter().any(|it| it.address == drained.client());
+            route.is_ok_and(|route| has_it(route) == expected)
+        };
+        cluster.nodes.iter().all(agrees).then_some(())
+    };
+    wait_for("all routes have the node", || all_routes_have_it(true));
+
+    let begun = Instant::now();
+    let line = format!("cluster drain-node {} --wait-for-clients 5s", drained.id);
+    let drain = spawn(cluster.command(&line));
+    wait_for("no route has it", || all_routes_have_it(false));
+    let output = drain.wait_with_output().unwrap();
+    assert!(output.status.success(), "{}", output.err());
+    assert!(begun.elapsed() >= Duration::from_secs(5));
+    wait_for("no route has it when it may stop", || all_routes_have_it(false));
+    wait_for("it did not stop, so routes have it again", || all_routes_have_it(true));
 }
 
 #[test]

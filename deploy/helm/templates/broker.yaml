@@ -128,9 +128,6 @@ spec:
   ordinals: {start: 1}
   # A group is founded only when all its members are up.
   podManagementPolicy: Parallel
-  # Rolling: a restarted node has been ready for so long before the next one goes. RocketMQ 4 clients ask for routes
-  # every 30 s: by then they know its address again.
-  minReadySeconds: 35
   selector:
     matchLabels: {{ $labels }}
   template:
@@ -140,7 +137,7 @@ spec:
     spec:
       {{- include "raftmq.pod" $ | nindent 6 }}
       {{- include "raftmq.spread" (dict "spread" $.Values.spread "labels" $labels) | nindent 6 }}
-      # After the preStop hook, the hand-over takes at most 10 s, calls under way and long polls get a few seconds more.
+      # And 35 s for clients to move. After the preStop hook, a hand-over takes at most 10 s, calls under way a few seconds more.
       terminationGracePeriodSeconds: {{ add $broker.drainSeconds 60 }}
       containers:
         - name: broker
@@ -204,8 +201,8 @@ spec:
           lifecycle:
             preStop:
               exec:
-                # Hands leadership over, and waits while another node is not ready or is stopping. If it waits in vain, the pod
-                # stops anyway, with the event FailedPreStopHook.
+                # Hands leadership over, waits while another node is not ready or is stopping, and then for 35 s, in which
+                # clients move to the other nodes. If it waits in vain, the pod stops anyway, with the event FailedPreStopHook.
                 command: [raftmq, cluster, drain-node, --admin, "127.0.0.1:8083", --wait, {{ $broker.drainSeconds }}s]
           startupProbe:
             # Until the node is a member. It may be copying a full disk, or waiting for another pod: a restart only delays

@@ -20,6 +20,7 @@ use super::Member;
 use super::RaftHandle;
 use super::membership::answers_as;
 use super::membership::matched;
+use crate::network::directory::STOP_TIME;
 use crate::types;
 use crate::types::NodeId;
 use crate::types::TypeConfig;
@@ -39,8 +40,6 @@ const CONFIRM_INTERVAL: Duration = Duration::from_millis(200);
 const PREPARE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Longest wait for a hand-over.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
-/// After this time, the process of a node that was about to stop has ended, and the others have noticed.
-const STOP_TIME: Duration = Duration::from_secs(15);
 
 /// Who leads the group, as this node knows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -180,7 +179,8 @@ pub(super) async fn transfer(member: &Member, to: Option<NodeId>) -> Result<(), 
 }
 
 impl RaftHandle {
-    /// Lets a node stop. Only the leader may decide that. The process must end soon: some seconds later, another node may stop.
+    /// Lets a node stop. Only the leader may decide that. For some seconds, routes leave the node out and no other node may
+    /// stop. By then its process must have ended, or it must have asked again.
     ///
     /// # Errors
     /// Another node is about to stop: the group might lose its majority.
@@ -193,6 +193,7 @@ impl RaftHandle {
             return Err(format!("node {other} is about to stop"));
         }
         *stopping = Some((node_id, raftmq_env::time::Instant::now()));
+        self.member.directory.note_draining(node_id);
         Ok(())
     }
 }

@@ -25,6 +25,8 @@ pub struct MemberInfo {
     pub voter: bool,
     /// Whether the leader has not heard of it lately.
     pub silent: bool,
+    /// Whether it is about to stop, so that clients should go to other nodes. Never the leader.
+    pub draining: bool,
     /// Whether it is being removed.
     pub leaving: bool,
     /// The node that leaves when this one has caught up. 0: none.
@@ -44,6 +46,7 @@ impl RaftHandle {
         // The leader lists itself as silent, too, which is right once it has died and nobody leads.
         let lives = [Some(self.member.config.node_id), metrics.current_leader];
         let is_silent = |node_id: u64| silent.contains(&node_id) && !lives.contains(&Some(node_id));
+        let draining = self.member.directory.draining();
         membership
             .nodes()
             .map(|(node_id, node)| MemberInfo {
@@ -53,6 +56,7 @@ impl RaftHandle {
                 remoting_port: node.remoting_port,
                 voter: voters.contains(node_id),
                 silent: is_silent(*node_id),
+                draining: draining == Some(*node_id) && draining != metrics.current_leader,
                 leaving: node.leaving,
                 replaces: node.replaces,
             })

@@ -3,7 +3,8 @@
 //! The group's membership says where. A member that has moved says it itself until the membership follows,
 //! which takes a leader: without that, a group of which all members have moved would never elect one.
 //!
-//! Only the leader hears of all members. It tells the others with each heartbeat who is silent.
+//! Only the leader hears of all members. It tells the others with each heartbeat who is silent, and who is being
+//! drained.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -18,10 +19,14 @@ use crate::types::Membership;
 use crate::types::Node;
 use crate::types::NodeId;
 
+/// After this time, the process of a node that was about to stop has ended, and the others have noticed.
+pub(crate) const STOP_TIME: Duration = Duration::from_secs(15);
 /// A member that has not answered for this long counts as silent.
 const SILENT_AFTER: Duration = Duration::from_secs(2);
 /// In the header of a heartbeat, once for each silent member: its node id. The leader counts as one.
 const SILENT: &str = "raftmq-silent";
+/// In the header of a heartbeat: the id of the node that is being drained.
+const DRAINING: &str = "raftmq-draining";
 
 /// Shared by all connections of a node.
 #[derive(Clone, Default)]
@@ -36,6 +41,8 @@ struct Entries {
     answered: BTreeMap<NodeId, Instant>,
     /// Members that are silent according to the last heartbeat of the leader.
     told_silent: BTreeSet<NodeId>,
+    /// The node that is being drained, and when this node last heard of that.
+    draining: Option<(NodeId, Instant)>,
     /// Other nodes to which this one has connected, also those that are no members any more: never many.
     peers: BTreeSet<NodeId>,
     /// Since when this node has told others who is silent, and when it last did.
@@ -103,8 +110,22 @@ impl Directory {
         self.0.read().told_silent.clone()
     }
 
-    /// Says in the header of a heartbeat who is silent, and in the log when that changes.
+    /// This node leads, and has let a node stop.
+    pub(crate) fn note_draining(&self, node_id: NodeId) {
+        self.0.write().draining = Some((node_id, Instant::now()));
+    }
+
+    /// The node that is being drained.
+    pub(crate) fn draining(&self) -> Option<NodeId> {
+        let (node_id, since) = self.0.read().draining?;
+        (since.elapsed() < STOP_TIME).then_some(node_id)
+    }
+
+    /// Says in the header of a heartbeat who is silent or being drained, and in the log when the former changes.
     pub(crate) fn tell_silent(&self, header: &mut MetadataMap) {
+        if let Some(node_id) = self.draining() {
+            header.insert(DRAINING, node_id.into());
+        }
         let silent = self.silent();
         for node_id in &silent {
             header.append(SILENT, (*node_id).into());
@@ -145,7 +166,10 @@ impl Directory {
     /// Notes what the leader says in the header of a heartbeat.
     pub(crate) fn hear_silent(&self, header: &MetadataMap) {
         let silent = header.get_all(SILENT).iter().filter_map(|it| it.to_str().ok()?.parse().ok());
-        self.0.write().told_silent = silent.collect();
+        let draining = header.get(DRAINING).and_then(|it| it.to_str().ok()?.parse().ok());
+        let mut entries = self.0.write();
+        entries.told_silent = silent.collect();
+        entries.draining = draining.map(|node_id| (node_id, Instant::now()));
     }
 }
 

@@ -7,7 +7,7 @@
 //! Not here: forwarding of client calls (`broker`).
 
 mod addressee;
-mod directory;
+pub(crate) mod directory;
 pub(crate) mod server;
 mod snapshot;
 
