@@ -344,8 +344,20 @@ fn create_topic(topic: &wire::TopicRecord) -> Command {
 /// Makes this group the one that stores the messages of an ordered topic.
 async fn host(node: &Node, definition: &wire::Definition) -> Result<(), ProposeError> {
     let Some(topic) = &definition.topic else { return Ok(()) };
-    if node.state.read().topic(&topic.name).is_none() {
+    let before = node.state.read().topic(&topic.name).map(|it| (it.record.id, it.moved_to));
+    if before.is_none() {
         node.proposer.propose(&create_topic(topic)).await?;
+    } else if let Some((topic_id, 1..)) = before {
+        // It comes back, and may have got more queues and other settings meanwhile.
+        let queue_count = topic.queue_count;
+        let split = Command::SplitQueues(wire::SplitQueues { topic_id, queue_count });
+        let split = (node.raft.feature_level() >= 2).then_some(split);
+        for command in split.into_iter().chain(put(node, definition, true)) {
+            // One command adds a limited number of queues.
+            while let CommandReply::Topic(changed) = node.proposer.propose(&command).await?
+                && changed.queue_count < queue_count
+            {}
+        }
     }
     begin(node, definition).await?;
     let (draining, known) = {

@@ -175,4 +175,16 @@ fn a_drained_group_gives_its_topics_away_without_a_failed_send() {
     });
     let received = client("message receive orders --group readers", &name_server);
     assert_eq!(received[0]["broker_name"], "b-1");
+
+    // It comes back with what was changed meanwhile.
+    broker_groups.b.ok("topic update orders --queues 32 --send-rate 500");
+    broker_groups.a.ok("cluster drain-group a --cancel");
+    wait_for("the topic moves back", || {
+        let output = broker_groups.b.cli("cluster drain-group b --no-wait");
+        let left: Value = serde_json::from_slice(&output.stdout).ok()?;
+        (left["fifo_topic_count"] == 0).then_some(())
+    });
+    let listed = broker_groups.a.ok("topic list --this-node");
+    let orders = listed.as_array().unwrap().iter().find(|it| it["name"] == "orders").unwrap();
+    assert!(orders["queue_count"] == 32 && orders["send_rate_max"] == 500, "{orders}");
 }
