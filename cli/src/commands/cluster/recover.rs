@@ -64,7 +64,7 @@ struct NodeView {
     gap_entries: u64,
     /// When its last command was written: what was acknowledged later may be missing.
     last_written: String,
-    /// Where its log cannot be read.
+    /// Where its log cannot be read; of the first node also the newer entries that another one has.
     damages: Vec<String>,
 }
 
@@ -79,7 +79,9 @@ pub async fn run(args: RecoverArgs, output: OutputArgs) -> Result<(), Failure> {
         let text = format!("these are nodes of two broker groups: {broker_group_id} and {other}");
         return Err(Failure::usage(text));
     }
-    let nodes = survivors.iter().map(NodeView::from).collect();
+    let mut nodes = Vec::from_iter(survivors.iter().map(NodeView::from));
+    let lacking = newer_entries(&nodes);
+    nodes[0].damages.extend(lacking);
     let view = View { broker_group_id, nodes, executed: args.execute };
     if args.execute {
         if args.broker_group_id.as_ref() != Some(&view.broker_group_id) {
@@ -113,6 +115,13 @@ pub async fn run(args: RecoverArgs, output: OutputArgs) -> Result<(), Failure> {
         best.begin_new_group(&origin)?;
     }
     output.print(&view, text)
+}
+
+/// What the first node lacks of the newest entries. A node with large gaps ranks lower, but they may be in what was consumed long ago.
+fn newer_entries(nodes: &[NodeView]) -> Option<String> {
+    let newest = nodes.iter().max_by_key(|node| (node.last_term, node.last_index))?;
+    let count = newest.last_index.checked_sub(nodes[0].last_index).filter(|count| *count > 0)?;
+    Some(format!("it lacks the {count} newest entries, which node {} has", newest.node_id))
 }
 
 fn read(directory: &Path, output: OutputArgs) -> Result<Survivor, Failure> {
@@ -272,6 +281,9 @@ mod tests {
         assert!(node(2, 5, &[]).rank() < node(2, 7, &lacks).rank());
         assert!(node(2, 8, &lacks).rank() < node(2, 5, &[]).rank());
         assert!(node(3, 4, &[]).rank() < node(2, 5, &[]).rank());
+        let newer = newer_entries(&[node(2, 5, &[]), node(2, 6, &lacks)]);
+        assert!(newer.unwrap().contains("the 1 newest entries"));
+        assert_eq!(newer_entries(&[node(3, 4, &[]), node(2, 5, &[])]), None);
         let view =
             |node| View { broker_group_id: String::new(), nodes: vec![node], executed: false };
         assert!(text(&view(node(2, 5, &lacks))).contains("DAMAGE says"));
