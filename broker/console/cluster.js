@@ -22,14 +22,14 @@ function handOver(node) {
 function add(replaced) {
   ask({
     title: replaced ? t('Replace the node') : t('Add a node'),
-    about: t('Start it before, with an empty disk and a node id that no other node has or had.'),
+    about: t('Start it first, with an empty disk and a node id that no other node has or had.'),
     fields: { address: { label: t('Its peer port, as host:port') } },
     typed: ({ address }) => commandHere('cluster', ...(replaced ? ['replace-node', replaced.node_id] : ['add-node']), address || 'HOST:8082'),
     run: async ({ address }, say) => {
       for (let has_begun = false; ; has_begun = true) {
         const added = await change('POST', 'v1/cluster/nodes', { peer_address: address, replaced_node_id: replaced?.node_id, has_begun });
         if (added.done) return;
-        const text = t('It lacks {0} of {1} entries. The cluster goes on with this when you leave the page.', number(added.lag_entries), number(added.log_entries));
+        const text = t('It lacks {0} of {1} entries. The cluster continues if you leave the page.', number(added.lag_entries), number(added.log_entries));
         if (!say(text)) return;
         await pause();
       }
@@ -42,8 +42,8 @@ const remove = (node) => askToDelete(t('Remove the node'), node.broker_name, com
   // The node of this console lists itself also when it is no member.
   const isThere = async () => (await get('v1/cluster')).members.some((it) => it.node_id === node.node_id && it.peer_address && it.status?.membership !== 'none');
   const until = Date.now() + REMOVED_WITHIN_MS;
-  while (say(t('The node is leaving. The cluster goes on with this when you leave the page.')) && await isThere()) {
-    if (Date.now() > until) throw new Error(t('The node has not left yet. The cluster goes on with this: look at the list of nodes.'));
+  while (say(t('The node is leaving. The cluster continues if you leave the page.')) && await isThere()) {
+    if (Date.now() > until) throw new Error(t('The node has not left yet. The cluster continues to remove it: see the list of nodes.'));
     await pause();
   }
 });

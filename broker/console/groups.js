@@ -10,7 +10,7 @@ function create() {
     fields: {
       name: { label: t('Name'), hint: t('Letters, digits and % | - _') },
       attempts: { label: t('Deliveries before a message becomes a dead letter'), type: 'number', value: 17, min: 1, max: 1000 },
-      fifo: { label: t('Messages of one message group one after the other'), type: 'checkbox' },
+      fifo: { label: t('Deliver each message group in order'), type: 'checkbox' },
     },
     typed: ({ name, attempts, fifo }) => command('group', 'create', name || 'NAME', '--max-attempts', attempts, ...(fifo ? ['--fifo'] : [])),
     run: async ({ name, attempts, fifo }) => {
@@ -47,7 +47,7 @@ function reset(group, topics) {
   };
   ask({
     title: t('Reset offsets'),
-    about: t('The group receives again what lies behind the new offset, and passes over what lies before it.'),
+    about: t('The group continues at the new offset: it skips earlier messages, and receives later ones again.'),
     fields: {
       topic: { label: t('Topic'), options: Object.fromEntries(topics.map((topic) => [topic, topic])) },
       lite_topic: { label: t('Lite topic, for topics that have them'), optional: true },
@@ -135,6 +135,6 @@ export function groups([name]) {
   return [
     h('h1', {}, t('Consumer groups')), action(t('Create a consumer group'), create),
     pages({ NAME: t('Name'), COUNT: t('Lag'), RATE: t('Received per second') }, (wanted) => get('v1/groups', wanted),
-      (answer) => table(t('Consumer groups'), headings, answer.groups.map(row), t('There is no such group. Create one, or search for less.'))),
+      (answer) => table(t('Consumer groups'), headings, answer.groups.map(row), t('No group matches. Create one, or shorten the search.'))),
   ];
 }

@@ -86,7 +86,7 @@ const EVENTS = {
   HANDED_OUT: t('handed out'),
   REPEATED: t('handed out again to the same attempt'),
   HELD_BACK: t('held back'),
-  PASSED_OVER: t('passed over: no filter wants it'),
+  PASSED_OVER: t('skipped: no filter matches'),
   ACKED: t('acknowledged'),
   INVISIBLE_CHANGED: t('invisible time changed'),
   RENEWED: t('renewed'),
@@ -122,10 +122,10 @@ function history({ events, cut }) {
     event.client_id && ` ${event.client_id}`, event.until_ms > 0 && [' ', t('until'), ' ', time(event.until_ms)],
     event.place && h('small', {}, place(event.place)));
   const reasons = events.flatMap((event, at) => (event.kind === 'DEAD_LETTERED' ? [note(reason(events, at), 'bad')] : []));
-  return [...reasons, h('ul', { class: 'history' }, events.map(line)), cut && h('p', { class: 'quiet' }, t('The log is longer than what is read for this: later events may be missing.'))];
+  return [...reasons, h('ul', { class: 'history' }, events.map(line)), cut && h('p', { class: 'quiet' }, t('Only a part of the log was searched: later events may be missing.'))];
 }
 
-const STATES = { NOT_REACHED: t('not reached'), IN_FLIGHT: t('in flight'), HELD_BACK: t('held back'), CONSUMED: t('consumed') };
+const STATES = { NOT_REACHED: t('not reached'), IN_FLIGHT: t('in flight'), HELD_BACK: t('held back'), CONSUMED: t('consumed, skipped or given up') };
 const PLACES = {
   DELAYED: t('delayed'), HALF: t('in a pending transaction'), RECALLED: t('recalled'), ROLLED_BACK: t('rolled back'),
   GIVEN_UP: t('rolled back: its producer never answered'), GONE: t('deleted'),

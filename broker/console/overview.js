@@ -42,7 +42,7 @@ export function troubles({ unreachable, status, disk_reserve_bytes: reserve }, c
     status.disk_total_bytes > 0 && status.disk_free_bytes < 1.25 * reserve
       && [t('its disk is nearly full'), t('Enlarge the disk, or keep messages for a shorter time.')],
     ends_ms > 0 && left_ms < RENEWAL_MS && [left_ms > 0 ? t('its certificate expires in {0}', duration(left_ms)) : t('its certificate has expired'),
-      t('Put a new one in the place of {0}: the node uses it within a minute.', certificate)],
+      t('Replace {0}: the node uses the new file within a minute.', certificate)],
     clock_ms > 0 && off_ms > CLOCK_TOLERANCE_MS && [t('its clock differs from the others by {0}', duration(off_ms)), t('Synchronize the clocks with NTP.')],
   ].filter(Boolean);
 }

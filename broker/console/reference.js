@@ -16,7 +16,7 @@ export function reference() {
   };
   return [
     h('h1', {}, 'API'),
-    h('p', {}, t('Programs do with it what these pages do. With access control add'), ' ', h('code', {}, '--user ACCESS_KEY:SECRET_KEY'), '.'),
+    h('p', {}, t('Programs can do everything with it that these pages do. With access control add'), ' ', h('code', {}, '--user ACCESS_KEY:SECRET_KEY'), '.'),
     h('pre', { tabindex: 0 }, EXAMPLES),
     h('p', {}, h('a', { href: 'v1/openapi.json' }, t('Description of every field (OpenAPI)'))),
     live(() => get('v1/openapi.json'), draw, 0).box,

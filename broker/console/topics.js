@@ -146,6 +146,6 @@ export function topics([name]) {
   return [
     h('h1', {}, t('Topics')), action(t('Create a topic'), createTopic),
     pages({ NAME: t('Name'), COUNT: t('Messages'), RATE: t('Sent per second') }, (wanted) => get('v1/topics', wanted),
-      (answer) => table(t('Topics'), headings, answer.topics.map(row), t('There is no such topic. Create one, or search for less.'))),
+      (answer) => table(t('Topics'), headings, answer.topics.map(row), t('No topic matches. Create one, or shorten the search.'))),
   ];
 }

@@ -43,7 +43,7 @@ function sweep(verb, group, query) {
     typed: ({ topic, tags, rate }) => commandHere('dlq', verb, group, ...option('--topic', topic), ...option('--filter', tags), '--rate', `${rate}/s`, '--execute'),
     preview: async (values) => {
       const { done_count, next_offset } = await call(values, { count: 1000, dry_run: true });
-      return next_offset === undefined ? t('{0} messages', number(done_count)) : t('{0} of the first 1000 messages, and those behind them', number(done_count));
+      return next_offset === undefined ? t('{0} messages', number(done_count)) : t('{0} of the first 1000 messages, and all later ones', number(done_count));
     },
     run: async (values, say) => {
       // Those that were sent back and die again meanwhile are left alone.
@@ -133,7 +133,7 @@ export function waiting(_, query) {
     table(t('Delayed messages'), [t('Topic'), t('Message'), `>${t('Age')}`, t('Due'), ''],
       messages.map((it) => [link(it.topic, 'topics', it.topic), found(it.topic, it.message_id), duration(Math.max(Date.now() - it.stored_ms, 0)), time(it.due_ms),
         action(t('Recall'), () => recall(it), it.message_id)]),
-      t('None. Those that are due next stand here.')),
+      t('None. The messages that are due next appear here.')),
     (next || starts.length > 0) && h('p', { class: 'row' },
       turn(t('Previous'), starts.length > 0, () => starts.pop()), turn(t('Next'), next, () => starts.at(-1) === next || starts.push(next)),
       next && h('span', { class: 'quiet' }, t('There may be more after this time:'), ' ', time(stopped))),
