@@ -122,7 +122,7 @@ def lists(browser, cluster):
         for typed, row_count in [("tenant-", min(count, 50)), ("0001", 10), ("7", 1), ("x", 0)]:
             browser.driver.find_element("id", "search").send_keys(typed)
             browser.counts("tbody tr", row_count)
-        browser.sees("There is no such")
+        browser.sees("or shorten the search")
     browser.open("#/topics?search=tenant-")
     browser.press("Next")
     browser.sees(f"51 to 100 of {TOPICS:,}", "tenant-00050-events")
