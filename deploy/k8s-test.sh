@@ -147,7 +147,7 @@ part_drain() {
     k label pods --selector app.kubernetes.io/name=raftmq "test=$namespace" > /dev/null
     undo+=("kubectl uncordon $K8S_NODE")
     kubectl cordon "$K8S_NODE"
-    if kubectl drain "$K8S_NODE" --ignore-daemonsets --pod-selector "test=$namespace" --timeout 25s &> drain.out; then
+    if kubectl drain "$K8S_NODE" --ignore-daemonsets --pod-selector "test=$namespace" --timeout 70s &> drain.out; then
         fail "all pods were evicted"
     fi
     grep -m 1 "raftmq-broker.*violate the pod's disruption budget" drain.out
