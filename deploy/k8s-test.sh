@@ -106,8 +106,8 @@ part_scale() {
     install
     start_load
     change --set broker.nodes=5
-    raftmq cluster add-node raftmq-broker-4:8082
-    raftmq cluster add-node raftmq-broker-5:8082
+    await "node 4 is added" raftmq cluster add-node raftmq-broker-4:8082
+    await "node 5 is added" raftmq cluster add-node raftmq-broker-5:8082
     settle
     same voters "1 2 3 4 5" "$(voters)"
     pause_for_routes
