@@ -219,7 +219,6 @@ fn a_node_is_spared_only_while_all_others_are_ready() {
 #[test]
 fn routes_leave_out_a_node_while_it_is_drained() {
     let cluster = Cluster::start(3);
-    cluster.ok("topic create t");
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let drained = &cluster.nodes[cluster.leader()];
     let all_routes_have_it = |expected: bool| {
