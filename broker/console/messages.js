@@ -9,6 +9,8 @@ export const COUNT = 20;
 export const COUNT_MAX = 100;
 /** Bytes of a body that are shown at first: browsers take seconds for some megabytes. */
 const SHOWN_MAX = 50_000;
+/** Levels of JSON that are indented: with all of them, 10 KB of brackets would become 50 MB. */
+const DEPTH_MAX = 20;
 
 const decode = (text) => Uint8Array.from(atob(text), (character) => character.charCodeAt(0));
 
@@ -32,14 +34,15 @@ function hex(bytes) {
 
 /** JSON with a line for each value. Values stay as they were sent: numbers may have more digits than JavaScript keeps. */
 export function layOut(json) {
-  let [line, isQuoted] = ['\n', false];
+  let [depth, isQuoted] = [0, false];
+  const line = () => `\n${'  '.repeat(Math.min(depth, DEPTH_MAX))}`;
   return json.replace(/\\.|\[\s*\]|\{\s*\}|["[\]{},:]|\s+/g, (part) => {
     if (part === '"') isQuoted = !isQuoted;
     if (isQuoted) return part;
     switch (part) {
-      case '[': case '{': return part + (line += '  ');
-      case ']': case '}': return (line = line.slice(0, -2)) + part;
-      case ',': return part + line;
+      case '[': case '{': depth += 1; return part + line();
+      case ']': case '}': depth -= 1; return line() + part;
+      case ',': return part + line();
       case ':': return ': ';
       default: return part.trim();
     }
