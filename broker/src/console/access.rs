@@ -148,10 +148,9 @@ fn is_of_other_site(headers: &HeaderMap) -> bool {
         return !["same-origin", "none"].contains(&site);
     }
     // Without TLS browsers say less.
-    let origin = text(headers, header::ORIGIN);
-    origin.is_some_and(|origin| {
-        origin.split_once("://").map(|(_, host)| host) != text(headers, header::HOST)
-    })
+    let origin = text(headers, header::ORIGIN).and_then(|origin| origin.split_once("://"));
+    let is_own = origin.is_some_and(|(_, host)| Some(host) == text(headers, header::HOST));
+    headers.contains_key(header::ORIGIN) && !is_own
 }
 
 /// Keys as `curl --user` sends them.
@@ -275,7 +274,7 @@ mod tests {
     fn pages_of_other_sites_are_known() {
         let request = |pairs: &[(&'static str, &'static str)]| {
             let headers = pairs.iter().map(|&(name, value)| {
-                (HeaderName::from_static(name), axum::http::HeaderValue::from_static(value))
+                (HeaderName::from_static(name), axum::http::HeaderValue::from_str(value).unwrap())
             });
             is_of_other_site(&headers.collect())
         };
@@ -283,6 +282,7 @@ mod tests {
         assert!(!request(&[("host", "broker:8084"), ("origin", "http://broker:8084")]));
         assert!(request(&[("host", "broker:8084"), ("origin", "http://evil.example")]));
         assert!(request(&[("host", "broker:8084"), ("origin", "null")]));
+        assert!(request(&[("host", "broker:8084"), ("origin", "http://\u{e9}vil.example")]));
         assert!(request(&[("sec-fetch-site", "cross-site")]));
         assert!(!request(&[("sec-fetch-site", "same-origin")]));
     }
