@@ -181,6 +181,11 @@ mod tests {
         let parameters = send["parameters"].as_array().unwrap();
         let properties = parameters.iter().find(|it| it["name"] == "properties").unwrap();
         assert_eq!(properties["style"], "deepObject");
+        for (verb, path, ..) in ROUTES {
+            let about = &description["paths"][*path][verb.to_lowercase()]["description"];
+            // Names of errors alone do not say what it does.
+            assert!(about.as_str().unwrap().contains(char::is_lowercase), "{verb} {path}");
+        }
         let schemas = description["components"]["schemas"].as_object().unwrap();
         assert!(schemas.values().all(Value::is_object));
         let text = description.to_string();
