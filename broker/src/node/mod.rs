@@ -182,13 +182,15 @@ impl Node {
         let members = self.raft.members();
         let leader = members.iter().find(|member| member.node_id == leader_id);
         let leader_peer_address = leader.map_or_else(String::new, |it| it.peer_address.clone());
+        // Routes with fewer than two nodes that are heard list all, also a dead one.
+        let staying = members.iter().filter(|it| it.voter && !it.silent && !it.draining).count();
         // The others are still copying, or leave.
         let voters = members.into_iter().filter(|member| member.voter);
         let members = voters.map(|member| RouteMember {
             node_id: member.node_id,
             broker_name: format!("{}-{}", self.config.broker_group, member.node_id),
             client_address: member.client_address,
-            is_silent: member.silent || member.draining,
+            is_silent: member.silent || (member.draining && staying > 1),
             remoting_port: member.remoting_port,
         });
         GroupRoute {

@@ -244,6 +244,26 @@ fn routes_leave_out_a_node_while_it_is_drained() {
 }
 
 #[test]
+fn a_drained_node_takes_the_place_of_a_dead_one_in_routes() {
+    let mut cluster = Cluster::start(3);
+    cluster.ok("topic create t");
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let leader = cluster.leader();
+    let (drained, dead) = ((leader + 1) % 3, (leader + 2) % 3);
+    let (asked, dead_address) = (cluster.nodes[leader].client(), cluster.nodes[dead].client());
+    let route = || runtime.block_on(probe::route(&asked, "t")).ok();
+    wait_for("the route has all nodes", || route().filter(|it| it.brokers.len() == 3));
+    cluster.ok(&format!("cluster drain-node {} --wait-for-clients 0s", cluster.nodes[drained].id));
+
+    cluster.nodes[dead].kill();
+    wait_for("the route leaves out the dead node", || {
+        let brokers = route()?.brokers;
+        assert_eq!(brokers.len(), 2);
+        brokers.iter().all(|it| it.address != dead_address).then_some(())
+    });
+}
+
+#[test]
 fn a_node_that_does_not_answer_at_once_is_asked_again_before_it_stops() {
     let mut cluster = Cluster::start(1);
     let (drain, admin) = (cluster.command("cluster drain-node 1"), cluster.nodes[0].admin());
