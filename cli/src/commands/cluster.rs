@@ -206,6 +206,11 @@ async fn drain_node(
     let mut led = begun;
     // When the leader first and last let the node stop, without a gap in which routes may have had it.
     let mut allowed: Option<(Instant, Instant)> = None;
+    let holds = |(_, last): &(Instant, Instant)| last.elapsed() < 3 * RENEW_INTERVAL;
+    // While clients move, one bad answer does not end the command, even if `wait` is over.
+    let is_late = |allowed: Option<(Instant, Instant)>| {
+        begun.elapsed() >= wait && !allowed.as_ref().is_some_and(holds)
+    };
     let mut progress = Progress::new(output, wait_for_clients.as_secs().max(1));
     loop {
         let request = ClusterStatusRequest {};
@@ -213,9 +218,7 @@ async fn drain_node(
         let broker_group = match asked {
             Ok(broker_group) => broker_group,
             // The node may only be overloaded, and still lead. One that is silent for longer hangs, or has not started.
-            Err(error)
-                if may_pass(&error) && led.elapsed() < SILENCE_MAX && begun.elapsed() < wait =>
-            {
+            Err(error) if may_pass(&error) && led.elapsed() < SILENCE_MAX && !is_late(allowed) => {
                 progress.show(0, &error.to_string());
                 tokio::time::sleep(ASK_INTERVAL).await;
                 continue;
@@ -240,8 +243,7 @@ async fn drain_node(
             missing.extend(let_stop.err().map(|error| error.to_string()));
         }
         if missing.is_empty() {
-            let unbroken = allowed.filter(|(_, last)| last.elapsed() < 3 * RENEW_INTERVAL);
-            let since = unbroken.map_or_else(Instant::now, |(since, _)| since);
+            let since = allowed.filter(holds).map_or_else(Instant::now, |(since, _)| since);
             allowed = Some((since, Instant::now()));
             let left = wait_for_clients.saturating_sub(since.elapsed());
             // Routes have only voters, and an only node has nobody to take its clients.
@@ -249,12 +251,14 @@ async fn drain_node(
                 return Ok(());
             }
             progress.show(since.elapsed().as_secs(), "clients move to the other nodes");
-            tokio::time::sleep(left.min(RENEW_INTERVAL)).await;
+            // A leader may hand over before a heartbeat has told the next one to leave it out.
+            let pause = if leader_id == Some(node_id) { ASK_INTERVAL } else { RENEW_INTERVAL };
+            tokio::time::sleep(left.min(pause)).await;
             continue;
         }
         let missing = missing.join(", ");
         // Without a leader for so long, the group serves nobody, whether this node runs or not.
-        if begun.elapsed() >= wait || led.elapsed() >= SILENCE_MAX {
+        if is_late(allowed) || led.elapsed() >= SILENCE_MAX {
             let text = format!("the broker group cannot spare node {node_id}: {missing}");
             return Err(Failure::new(Exit::Unavailable, text).hint(
                 "bring the others back first. One that is gone for good: raftmq cluster remove-node, or replace-node",
