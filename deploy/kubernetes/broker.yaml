@@ -9,6 +9,47 @@
 # it refuses the same peer (6 at once, then one a second). A connection begun then is not answered, and
 # one that fell to the gone pod never will be: clients should give up on it early and begin another.
 ---
+# Without certificates (README.md), anybody who can connect to the peer and admin ports can do everything. So only
+# RaftMQ's own pods can. Operators work from inside one: kubectl exec raftmq-broker-1 -- raftmq cluster status
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: raftmq-broker
+  labels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: broker}
+spec:
+  podSelector:
+    matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: broker}
+  policyTypes: [Ingress]
+  ingress:
+    - ports:
+        - {port: client}
+        # RocketMQ 4 clients: the brokers' ports that they expect, and those of the "VIP channel".
+        - {port: classic-0}
+        - {port: classic-1}
+        - {port: classic-2}
+        - {port: vip-0}
+        - {port: vip-1}
+        - {port: vip-2}
+    - ports:
+        - {port: http}
+    - ports:
+        - {port: peer}
+        - {port: admin}
+      from:
+        - podSelector:
+            matchLabels: {app.kubernetes.io/name: raftmq}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: raftmq-broker
+  labels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: broker}
+spec:
+  # Three nodes go on with two.
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: broker}
+---
 apiVersion: v1
 kind: Service
 metadata:
@@ -82,47 +123,6 @@ spec:
     - {name: vip-1, port: 10912, targetPort: vip-1}
     - {name: vip-2, port: 10915, targetPort: vip-2}
 ---
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: raftmq-broker
-  labels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: broker}
-spec:
-  # Three nodes go on with two.
-  maxUnavailable: 1
-  selector:
-    matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: broker}
----
-# Without certificates (README.md), anybody who can connect to the peer and admin ports can do everything. So only
-# RaftMQ's own pods can. Operators work from inside one: kubectl exec raftmq-broker-1 -- raftmq cluster status
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
-  name: raftmq-broker
-  labels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: broker}
-spec:
-  podSelector:
-    matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: broker}
-  policyTypes: [Ingress]
-  ingress:
-    - ports:
-        - {port: client}
-        # RocketMQ 4 clients: the brokers' ports that they expect, and those of the "VIP channel".
-        - {port: classic-0}
-        - {port: classic-1}
-        - {port: classic-2}
-        - {port: vip-0}
-        - {port: vip-1}
-        - {port: vip-2}
-    - ports:
-        - {port: http}
-    - ports:
-        - {port: peer}
-        - {port: admin}
-      from:
-        - podSelector:
-            matchLabels: {app.kubernetes.io/name: raftmq}
----
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -161,7 +161,7 @@ spec:
                 topologyKey: kubernetes.io/hostname
                 labelSelector: {matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: broker}}
       # And 35 s for clients to move. After the preStop hook, a hand-over takes at most 10 s, calls under way a few seconds more.
-      terminationGracePeriodSeconds: 90
+      terminationGracePeriodSeconds: 180
       containers:
         - name: broker
           image: raftmq:latest
@@ -217,7 +217,7 @@ spec:
               exec:
                 # Hands leadership over, waits while another node is not ready or is stopping, and then for 35 s, in which
                 # clients move to the other nodes. If it waits in vain, the pod stops anyway, with the event FailedPreStopHook.
-                command: [raftmq, cluster, drain-node, --admin, "127.0.0.1:8083", --wait, 30s]
+                command: [raftmq, cluster, drain-node, --admin, "127.0.0.1:8083", --wait, 120s]
           startupProbe:
             # Until the node is a member. It may be copying a full disk, or waiting for another pod: a restart only delays
             # that, so it has 23 days.

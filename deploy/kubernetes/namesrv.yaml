@@ -5,27 +5,6 @@
 # brokers, and a third Service over both is what clients are given. A StatefulSet has no state to keep here: it
 # restarts one name server after the other, and stops at the first that does not come back.
 ---
-apiVersion: v1
-kind: Service
-metadata:
-  name: raftmq-namesrv
-  labels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: namesrv}
-spec:
-  selector: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: namesrv}
-  ports:
-    - {name: client, port: 8081, targetPort: client}
-    - {name: classic, port: 9876, targetPort: classic}
----
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: raftmq-namesrv
-  labels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: namesrv}
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: namesrv}
----
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -42,6 +21,27 @@ spec:
         - {port: classic}
     - ports:
         - {port: http}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: raftmq-namesrv
+  labels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: namesrv}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: namesrv}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: raftmq-namesrv
+  labels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: namesrv}
+spec:
+  selector: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: namesrv}
+  ports:
+    - {name: client, port: 8081, targetPort: client}
+    - {name: classic, port: 9876, targetPort: classic}
 ---
 apiVersion: v1
 kind: Service

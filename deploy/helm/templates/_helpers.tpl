@@ -42,6 +42,10 @@ metadata:
   annotations: {{ merge (dict) $external.annotations ($is_node_port | ternary dict $dns) | toJson }}
 spec:
   type: {{ $is_node_port | ternary "NodePort" "LoadBalancer" }}
+  {{- if contains "pod-name" .selector }}
+  # Of one node: it serves while its pod terminates and clients move.
+  publishNotReadyAddresses: true
+  {{- end }}
   selector: {{ .selector }}
   ports:
   {{- range $target, $port := .ports }}
