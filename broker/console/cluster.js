@@ -156,7 +156,8 @@ export function users() {
   ];
   return [
     h('h1', {}, t('Users')), action(t('Create a user'), createUser),
+    // Loaded once: each request for the users is a line in the audit log.
     live(() => get('v1/users'), ({ users: found }) => table(t('Users'), [t('User'), t('May do'), t('State'), ''], found.map(row),
-      t('None. Create a super user first, then set require_auth = true and restart the nodes one by one.'))).box,
+      t('None. Create a super user first, then set require_auth = true and restart the nodes one by one.')), 0).box,
   ];
 }

@@ -232,6 +232,8 @@ pub(super) async fn sign_in(State(console): State<Console>, request: Request) ->
     let node = &console.service.node;
     match check(&console, &parts, LOOK) {
         Ok(access) if access.user.is_some() => {
+            let (user, from) = (access.user.as_deref(), access.from);
+            tracing::info!(target: "audit", user, %from, "signed in to the console");
             let id = console.sessions.begin(access);
             cookie_response(&parts, node, &id, SIGNED_IN_FOR)
         }
