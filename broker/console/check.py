@@ -15,8 +15,10 @@ import pathlib
 import re
 import sys
 import tempfile
+import threading
 import time
 import traceback
+from concurrent.futures import ThreadPoolExecutor
 from statistics import median
 
 from selenium.webdriver import ActionChains, Keys
@@ -350,6 +352,21 @@ def speed(browser, cluster):
     for name, (address, *_) in PAGES.items():
         measured(f"page {name}", median(browser.open(address) for _ in range(5)), 100 if name == "overview" else 1000)
     files = ["", *re.findall(r'"(console/[\w.]+)"', here.call("GET", "/"))]
+
+    def empty_page_ms():
+        browser.driver.get("about:blank")
+        browser.driver.get(f"http://{here.http}/livez")
+        return browser.js("performance.getEntriesByType('navigation')[0].domContentLoadedEventEnd")
+
+    def answers_ms():
+        begun = time.monotonic()
+        for path in [*(f"/{file}" for file in files), "/v1/session", "/v1/overview", "/v1/traffic"]:
+            here.call("GET", path)
+        return 1000 * (time.monotonic() - begun)
+
+    print(f"  for comparison, a page of one word: {median(empty_page_ms() for _ in range(5)):.0f} ms")
+    browser.expect_errors("favicon.ico")
+    measured("all answers for the overview, one after the other, without a browser", median(answers_ms() for _ in range(5)), 100)
     size = sum(len(gzip.compress(here.call("GET", f"/{file}").encode())) for file in files)
     print(f"  {len(files)} files, compressed: {size / 1000:.0f} KB (limit 300)")
     assert size < 300_000
@@ -362,21 +379,25 @@ def speed(browser, cluster):
             times.append(1000 * (time.monotonic() - begun))
         return times
 
-    first, closed, opened = browser.driver.current_window_handle, [], []
+    def refresh(stop):
+        """Ten times as often as a page does. Browsers would take the processors from the brokers."""
+        while not stop.wait(0.3):
+            for path in ["overview", "topics?count=50", "groups?count=50"]:
+                here.get(path)
+
+    closed, opened = [], []
     browser.driver.get("about:blank")
     for _ in range(3):
         closed += send_ms()
-        for name in ["overview", "topics", "groups"]:
-            browser.driver.switch_to.new_window("window")
-            browser.prepare_window()
-            browser.open(PAGES[name][0])
-        opened += send_ms()
-        for window in set(browser.driver.window_handles) - {first}:
-            browser.driver.switch_to.window(window)
-            assert not browser.js("document.hidden"), "a hidden page does not refresh"
-            browser.driver.close()
-        browser.driver.switch_to.window(first)
-    for what, times in [("no console", closed), ("three consoles", opened)]:
+        stop = threading.Event()
+        with ThreadPoolExecutor() as pool:
+            refreshing = pool.submit(refresh, stop)
+            try:
+                opened += send_ms()
+            finally:
+                stop.set()
+            refreshing.result()
+    for what, times in [("no console", closed), ("the requests of 30 consoles", opened)]:
         print(f"  {len(times)} sends with {what}: median {median(times):.2f} ms, 99 % within {sorted(times)[len(times) * 99 // 100]:.2f} ms")
     measured("median send with consoles", 100 * median(opened) / median(closed), 125, "% of that without")
 
