@@ -246,7 +246,6 @@ fn routes_leave_out_a_node_while_it_is_drained() {
 #[test]
 fn a_drained_node_takes_the_place_of_a_dead_one_in_routes() {
     let mut cluster = Cluster::start(3);
-    cluster.ok("topic create t");
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let leader = cluster.leader();
     let (drained, dead) = ((leader + 1) % 3, (leader + 2) % 3);
