@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use raftmq::client::{
-    Consumer, ConsumerOptions, OutgoingMessage, Producer, ProducerOptions, ReceiveOptions,
-};
 use raftmq_chaos_tests::cluster::{Cluster, Size};
 use raftmq_chaos_tests::disk::shim::{Settings, Shim};
 use raftmq_chaos_tests::place::ServerSite;
 use raftmq_chaos_tests::{judged, paths, until};
+use raftmq_client::{
+    Consumer, ConsumerOptions, OutgoingMessage, Producer, ProducerOptions, ReceiveOptions,
+};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 

@@ -23,11 +23,11 @@ use clap::Args;
 use clap::Subcommand;
 use futures::future::join_all;
 use futures::future::try_join_all;
-use raftmq::client::CallError;
-use raftmq::client::Consumer;
-use raftmq::client::ConsumerOptions;
-use raftmq::client::Producer;
-use raftmq::client::ProducerOptions;
+use raftmq_client::CallError;
+use raftmq_client::Consumer;
+use raftmq_client::ConsumerOptions;
+use raftmq_client::Producer;
+use raftmq_client::ProducerOptions;
 use rand::RngCore;
 
 use crate::commands::EndpointArgs;

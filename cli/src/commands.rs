@@ -24,8 +24,8 @@ pub mod user;
 pub mod why;
 
 use clap::Args;
-use raftmq::client::Admin;
-use raftmq::client::addresses;
+use raftmq_client::Admin;
+use raftmq_client::addresses;
 
 use crate::output::COMMON;
 

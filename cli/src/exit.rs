@@ -4,9 +4,10 @@ use std::fmt;
 use std::io;
 use std::process::ExitCode;
 
-use raftmq::client::AdminError;
-use raftmq::client::CallError;
-use raftmq::client::SendError;
+use raftmq_client::AdminError;
+use raftmq_client::CallError;
+use raftmq_client::SendError;
+use raftmq_client::remoting;
 use raftmq_listener::TlsError;
 use raftmq_proto::v2::Code;
 
@@ -211,6 +212,16 @@ fn advice(code: Code) -> (Exit, Option<&'static str>) {
     }
 }
 
+impl From<remoting::CallError> for Failure {
+    fn from(error: remoting::CallError) -> Self {
+        match error {
+            remoting::CallError::Broken { .. } => Self::new(Exit::Unavailable, error),
+            remoting::CallError::NotFound(_) => Self::new(Exit::NotFound, error),
+            _ => Self::failed(error),
+        }
+    }
+}
+
 impl From<SendError> for Failure {
     fn from(error: SendError) -> Self {
         let attempts = error.attempts.len();
@@ -240,7 +251,7 @@ mod tests {
 
     #[test]
     fn a_missing_topic_is_told_with_what_to_do() {
-        let missing = crate::classic::CallError::NotFound("no such topic".to_owned());
+        let missing = remoting::CallError::NotFound("no such topic".to_owned());
         assert_eq!(Failure::from(missing).exit, Exit::NotFound);
         let failure = Failure::from(CallError::Refused {
             address: "a:1".to_owned(),

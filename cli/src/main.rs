@@ -1,7 +1,6 @@
 //! The raftmq binary: servers, operator commands and benchmarks.
 
 mod bench;
-mod classic;
 mod commands;
 mod config;
 mod descriptors;
@@ -126,7 +125,7 @@ fn main() -> ExitCode {
 #[tokio::main]
 async fn run(command: Command) -> Result<(), Failure> {
     if command.connects() {
-        raftmq::client::use_certificates()?;
+        raftmq_client::use_certificates()?;
     }
     match command {
         Command::Dev(args) => Box::pin(commands::dev::run(args)).await,

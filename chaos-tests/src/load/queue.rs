@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use raftmq::client::OutgoingMessage;
+use raftmq_client::OutgoingMessage;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;

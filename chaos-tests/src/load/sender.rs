@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmq::client::{MessageId, Outcome, OutgoingMessage, Producer, ProducerOptions};
+use raftmq_client::{MessageId, Outcome, OutgoingMessage, Producer, ProducerOptions};
 use raftmq_proto::v2::SendResultEntry;
 use tokio::sync::mpsc;
 use tokio::time::Instant;

@@ -22,10 +22,10 @@ use bytes::BytesMut;
 use clap::Args;
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
-use raftmq::client::Consumer;
-use raftmq::client::OutgoingMessage;
-use raftmq::client::Producer;
-use raftmq::client::ReceiveOptions;
+use raftmq_client::Consumer;
+use raftmq_client::OutgoingMessage;
+use raftmq_client::Producer;
+use raftmq_client::ReceiveOptions;
 use serde::Serialize;
 
 use super::EndpointArgs;

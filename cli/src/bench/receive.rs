@@ -10,9 +10,9 @@ use clap::Args;
 use futures::future::join_all;
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
-use raftmq::client::CallError;
-use raftmq::client::Consumer;
-use raftmq::client::ReceiveOptions;
+use raftmq_client::CallError;
+use raftmq_client::Consumer;
+use raftmq_client::ReceiveOptions;
 use serde::Serialize;
 
 use super::EndpointArgs;

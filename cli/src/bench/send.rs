@@ -5,9 +5,13 @@ use std::time::Duration;
 use std::time::SystemTime;
 
 use clap::Args;
-use raftmq::client::MessageId;
-use raftmq::client::OutgoingMessage;
-use raftmq::client::Producer;
+use raftmq_client::MessageId;
+use raftmq_client::OutgoingMessage;
+use raftmq_client::Producer;
+use raftmq_client::remoting;
+use raftmq_client::remoting::CallError;
+use raftmq_client::remoting::Cluster;
+use raftmq_client::remoting::Queue;
 use raftmq_proto::remoting::codes;
 use raftmq_proto::remoting::record::Batched;
 use raftmq_proto::remoting::record::encode_batch;
@@ -22,10 +26,6 @@ use super::load::span;
 use super::random_body;
 use super::report::Percentiles;
 use super::report::Throughput;
-use crate::classic;
-use crate::classic::CallError;
-use crate::classic::Cluster;
-use crate::classic::Queue;
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 use crate::quantity::now_ms;
@@ -168,10 +168,10 @@ async fn classic_load(args: &LoadArgs, endpoint: &EndpointArgs) -> Result<Measur
                 properties: format!("UNIQ_KEY\u{1}{}\u{2}", MessageId::generate()),
             };
             let request = match count {
-                1 => classic::send(codes::SEND_MESSAGE_V2, "bench", &topic, queue)
+                1 => remoting::send(codes::SEND_MESSAGE_V2, "bench", &topic, queue)
                     .with("i", message().properties)
                     .with_body(body.clone()),
-                _ => classic::send(codes::SEND_BATCH_MESSAGE, "bench", &topic, queue)
+                _ => remoting::send(codes::SEND_BATCH_MESSAGE, "bench", &topic, queue)
                     .with("m", true)
                     .with_body(encode_batch(&Vec::from_iter((0..count).map(|_| message())))),
             };

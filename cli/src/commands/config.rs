@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use clap::Args;
 use clap::Subcommand;
 use futures::future::join_all;
-use raftmq::client::Admin;
+use raftmq_client::Admin;
 use raftmq_proto::raftmq::ChangeSettingRequest;
 use raftmq_proto::raftmq::ClusterStatusRequest;
 use raftmq_proto::raftmq::ListSettingsRequest;

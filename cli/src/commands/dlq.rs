@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use clap::Subcommand;
-use raftmq::client::Admin;
-use raftmq::client::AdminError;
+use raftmq_client::Admin;
+use raftmq_client::AdminError;
 use raftmq_proto::raftmq::DeadLetterQueueStatus;
 use raftmq_proto::raftmq::DeadLettersRequest;
 use raftmq_proto::raftmq::ListDeadLettersRequest;

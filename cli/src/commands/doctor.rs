@@ -9,9 +9,10 @@ use std::time::Duration;
 use clap::Args;
 use futures::future::join;
 use futures::future::join_all;
-use raftmq::client::Admin;
-use raftmq::client::CallError;
-use raftmq::client::probe;
+use raftmq_client::Admin;
+use raftmq_client::CallError;
+use raftmq_client::probe;
+use raftmq_client::remoting;
 use raftmq_proto::raftmq::ClusterStatusResponse;
 use raftmq_proto::raftmq::ListSettingsRequest;
 use raftmq_proto::raftmq::RouteMember;
@@ -27,7 +28,6 @@ use self::judge::Finding;
 use super::AdminArgs;
 use super::EndpointArgs;
 use super::cluster;
-use crate::classic;
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 use crate::quantity::now_ms;
@@ -248,10 +248,10 @@ async fn knock((broker, address, is_classic): Target) -> Advertised {
 
 /// A connection alone says little: the kernel accepts it for a process that hangs.
 async fn knock_classic(address: &str) -> Result<(), String> {
-    let server = classic::Cluster::new(address.to_owned());
+    let server = remoting::Cluster::new(address.to_owned());
     // Every user may ask for the route of this topic.
     match tokio::time::timeout(ANSWER_LIMIT, server.queues("TBW102")).await {
-        Ok(Err(classic::CallError::Broken { source, .. })) => Err(source.to_string()),
+        Ok(Err(remoting::CallError::Broken { source, .. })) => Err(source.to_string()),
         // A refusal is an answer.
         Ok(_) => Ok(()),
         Err(_) => Err(format!("no answer within {ANSWER_LIMIT:?}")),

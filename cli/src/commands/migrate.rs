@@ -3,6 +3,8 @@
 //! Both ends speak the remoting protocol, so either may be RocketMQ or RaftMQ. Each queue is copied into one queue, in its
 //! order, and each copy says where it comes from: a restarted migration resumes after the last one.
 
+#[cfg(test)]
+pub(super) mod fake;
 pub(super) mod offsets;
 pub(super) mod queue;
 pub(super) mod retries;
@@ -16,12 +18,12 @@ use std::time::Instant;
 use clap::Args;
 use futures::future::join_all;
 use futures::future::try_join_all;
+use raftmq_client::remoting::CallError;
+use raftmq_client::remoting::Cluster;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
 use self::queue::QueueCopy;
-use crate::classic::CallError;
-use crate::classic::Cluster;
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 use crate::stop;
@@ -98,7 +100,7 @@ struct Migration {
 pub async fn run(args: MigrateArgs) -> Result<(), Failure> {
     let stop = stop::requested()?;
     let (from, to) = (Arc::new(Cluster::new(args.from)), Arc::new(Cluster::new(args.to)));
-    from.check_differs(&to).await?;
+    check_distinct(&from, &to).await?;
     try_join_all([&from, &to].map(|cluster| settings::create_own_group(cluster))).await?;
     let (topics, copying) = Default::default();
     let mut migration = Migration { from, to, chosen: args.topics, topics, copying };
@@ -249,4 +251,14 @@ fn text(report: &Report<'_>) -> String {
     let left = left.map_or("?".to_owned(), |left| left.to_string());
     let trouble = trouble.as_ref().map_or(String::new(), |text| format!("; {text}"));
     format!("{topic}: {copied} copied, {left} left, offsets of {groups} groups{trouble}")
+}
+
+/// Returns a usage error if both clients reach the same cluster, which cannot be copied onto itself.
+pub(super) async fn check_distinct(from: &Cluster, to: &Cluster) -> Result<(), Failure> {
+    let (from, to) = tokio::try_join!(from.masters(), to.masters())?;
+    if from.iter().any(|master| to.contains(master)) {
+        return Err(Failure::usage("both addresses lead to the same cluster")
+            .hint("name a name server of each of the two clusters"));
+    }
+    Ok(())
 }

@@ -16,6 +16,9 @@ use std::time::Instant;
 
 use clap::Args;
 use futures::future::join_all;
+use raftmq_client::remoting::CallError;
+use raftmq_client::remoting::Cluster;
+use raftmq_client::remoting::Queue;
 use serde::Serialize;
 use serde_json::json;
 use tokio::task::JoinSet;
@@ -23,9 +26,7 @@ use tokio::task::JoinSet;
 use self::pair::Lag;
 use self::pair::Pair;
 use super::migrate::settings;
-use crate::classic::CallError;
-use crate::classic::Cluster;
-use crate::classic::Queue;
+use crate::commands::migrate::check_distinct;
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 use crate::quantity;
@@ -114,7 +115,7 @@ pub async fn run(args: MirrorArgs) -> Result<(), Failure> {
 
 impl Mirror {
     async fn run(&mut self, interval: Duration, output: OutputArgs) -> Result<(), Failure> {
-        self.clusters[0].check_differs(&self.clusters[1]).await?;
+        check_distinct(&self.clusters[0], &self.clusters[1]).await?;
         self.look().await?;
         self.report_left_out(output)?;
         let look_interval = interval.saturating_mul(REPORTS_OF_A_LOOK).min(LOOK_INTERVAL_MAX);
@@ -341,7 +342,7 @@ mod tests {
     use raftmq_proto::remoting::codes;
 
     use super::*;
-    use crate::classic::tests::cluster;
+    use crate::commands::migrate::fake::cluster;
 
     #[tokio::test]
     async fn a_topic_that_began_with_fewer_queues_in_one_cluster_is_reported() {

@@ -8,7 +8,7 @@ use clap::ArgGroup;
 use clap::Args;
 use clap::Subcommand;
 use clap::ValueEnum;
-use raftmq::client::Admin;
+use raftmq_client::Admin;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::CreateTopicRequest;
 use raftmq_proto::raftmq::DeleteTopicRequest;

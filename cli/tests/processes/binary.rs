@@ -20,9 +20,9 @@ use std::time::Instant;
 
 use prost::Message;
 use prost_types::FileDescriptorSet;
-use raftmq::client::OutgoingMessage;
-use raftmq::client::Producer;
-use raftmq::client::ProducerOptions;
+use raftmq_client::OutgoingMessage;
+use raftmq_client::Producer;
+use raftmq_client::ProducerOptions;
 use raftmq_proto::Codec;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::codes::GET_BROKER_CLUSTER_INFO;

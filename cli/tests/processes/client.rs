@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use raftmq::client::Admin;
-use raftmq::client::CallError;
-use raftmq::client::Consumer;
-use raftmq::client::ConsumerOptions;
-use raftmq::client::Outcome;
-use raftmq::client::OutgoingMessage;
-use raftmq::client::Producer;
-use raftmq::client::ProducerOptions;
-use raftmq::client::PullOptions;
-use raftmq::client::ReceiveOptions;
+use raftmq_client::Admin;
+use raftmq_client::CallError;
+use raftmq_client::Consumer;
+use raftmq_client::ConsumerOptions;
+use raftmq_client::Outcome;
+use raftmq_client::OutgoingMessage;
+use raftmq_client::Producer;
+use raftmq_client::ProducerOptions;
+use raftmq_client::PullOptions;
+use raftmq_client::ReceiveOptions;
 use raftmq_proto::raftmq::ListTopicsRequest;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::v2::Code;

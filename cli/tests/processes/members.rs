@@ -5,8 +5,8 @@ use std::process::Command;
 use std::time::Duration;
 use std::time::Instant;
 
-use raftmq::client::Route;
-use raftmq::client::probe;
+use raftmq_client::Route;
+use raftmq_client::probe;
 use serde_json::Value;
 
 use crate::cluster::Cluster;

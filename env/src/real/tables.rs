@@ -135,7 +135,7 @@ impl Tables {
         options.set_max_log_file_size(1 << 20);
         options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
         let mut table = rocksdb::BlockBasedOptions::default();
-        let cache = rocksdb::Cache::new_lru_cache(BLOCK_CACHE_BYTES).map_err(io::Error::other)?;
+        let cache = rocksdb::Cache::new_lru_cache(BLOCK_CACHE_BYTES);
         table.set_block_cache(&cache);
         table.set_bloom_filter(10.0, false);
         options.set_block_based_table_factory(&table);
@@ -294,4 +294,13 @@ fn between(from: &[u8], to: &[u8]) -> ReadOptions {
     options.set_iterate_lower_bound(from);
     options.set_iterate_upper_bound(to);
     options
+}
+
+/// Defines a symbol that the `rocksdb` crate references and Debian 12's RocksDB 7.8 lacks. The
+/// crate calls it only to drop a `WriteBufferManager`, which this module never creates.
+#[cfg(shared_rocksdb)]
+#[expect(unsafe_code, reason = "`no_mangle` is the only way to define a C symbol")]
+#[unsafe(no_mangle)]
+extern "C" fn rocksdb_write_buffer_manager_destroy(_manager: *mut std::ffi::c_void) {
+    unreachable!("no WriteBufferManager is ever created");
 }

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use raftmq::client::Admin;
-use raftmq::client::AdminError;
+use raftmq_client::Admin;
+use raftmq_client::AdminError;
 use raftmq_proto::raftmq::BackupSource;
 use raftmq_proto::raftmq::BeginBackupRequest;
 use raftmq_proto::raftmq::NoteBackupRequest;

@@ -4,7 +4,7 @@ use std::time::Duration;
 use std::time::Instant;
 
 use clap::Args;
-use raftmq::client::Admin;
+use raftmq_client::Admin;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::Backlog;
 use raftmq_proto::raftmq::DrainBrokerGroupRequest;

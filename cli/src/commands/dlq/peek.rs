@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use clap::Args;
-use raftmq::client::Admin;
+use raftmq_client::Admin;
 use raftmq_proto::names::dead_letter_topic;
 use raftmq_proto::raftmq::PeekMessagesRequest;
 use raftmq_proto::raftmq::admin_client::AdminClient;

@@ -7,10 +7,10 @@ use std::time::Duration;
 use std::time::Instant;
 
 use clap::Args;
-use raftmq::client::Admin;
-use raftmq::client::AdminError;
-use raftmq::client::Answers;
-use raftmq::client::gather;
+use raftmq_client::Admin;
+use raftmq_client::AdminError;
+use raftmq_client::Answers;
+use raftmq_client::gather;
 use raftmq_proto::names::dead_letter_topic;
 use raftmq_proto::raftmq::DeadLettersRequest;
 use raftmq_proto::raftmq::DeadLettersResponse;

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
-use raftmq::client::probe;
+use raftmq_client::probe;
+use raftmq_client::remoting;
 use tokio::time::timeout;
 
 use super::ANSWER_LIMIT;
 use super::Target;
 use super::Unchecked;
 use super::judge::Shown;
-use crate::classic;
 use crate::quantity;
 use crate::quantity::now_ms;
 
@@ -56,8 +56,8 @@ pub async fn add_routes(
 }
 
 /// Each with its broker group: classic routes do not say which node has an address.
-async fn classic_addresses(endpoint: &str) -> Result<Vec<(String, String)>, classic::CallError> {
-    let masters = classic::Cluster::new(endpoint.to_owned()).masters().await?;
+async fn classic_addresses(endpoint: &str) -> Result<Vec<(String, String)>, remoting::CallError> {
+    let masters = remoting::Cluster::new(endpoint.to_owned()).masters().await?;
     let of_group = |(name, address): (String, String)| {
         (name.rsplit_once('.').map_or(name.as_str(), |(group, _)| group).to_owned(), address)
     };

@@ -1,7 +1,7 @@
 //! `raftmq group create`.
 
 use clap::Args;
-use raftmq::client::Admin;
+use raftmq_client::Admin;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::Backoff;
 use raftmq_proto::raftmq::CreateGroupRequest;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use raftmq::client::Admin;
+use raftmq_client::Admin;
 use raftmq_proto::raftmq::DescribeGroupRequest;
 use raftmq_proto::raftmq::DescribeGroupResponse;
 use raftmq_proto::raftmq::GroupClient;

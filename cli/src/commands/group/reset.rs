@@ -1,7 +1,7 @@
 //! `raftmq group reset-offset`.
 
 use clap::Args;
-use raftmq::client::Admin;
+use raftmq_client::Admin;
 use raftmq_proto::raftmq::ResetOffsetRequest;
 use raftmq_proto::raftmq::ResetQueue;
 use raftmq_proto::raftmq::admin_client::AdminClient;

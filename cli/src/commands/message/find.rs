@@ -2,7 +2,7 @@
 
 use clap::ArgGroup;
 use clap::Args;
-use raftmq::client::Admin;
+use raftmq_client::Admin;
 use raftmq_proto::raftmq::FindMessagesRequest;
 use raftmq_proto::raftmq::FoundMessage;
 use raftmq_proto::raftmq::GroupState;

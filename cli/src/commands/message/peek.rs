@@ -109,7 +109,7 @@ pub fn text(message: &MessageView) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raftmq::client::OutgoingMessage;
+    use raftmq_client::OutgoingMessage;
 
     use super::*;
 

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use clap::Args;
-use raftmq::client::Consumer;
-use raftmq::client::ConsumerOptions;
-use raftmq::client::Delivery;
-use raftmq::client::PullOptions;
-use raftmq::client::Pulled;
+use raftmq_client::Consumer;
+use raftmq_client::ConsumerOptions;
+use raftmq_client::Delivery;
+use raftmq_client::PullOptions;
+use raftmq_client::Pulled;
 use serde::Serialize;
 
 use crate::commands::EndpointArgs;

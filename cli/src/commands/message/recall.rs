@@ -1,8 +1,8 @@
 //! `raftmq message recall`.
 
 use clap::Args;
-use raftmq::client::Producer;
-use raftmq::client::ProducerOptions;
+use raftmq_client::Producer;
+use raftmq_client::ProducerOptions;
 use serde_json::json;
 
 use crate::commands::EndpointArgs;

@@ -5,11 +5,11 @@ use std::time::Instant;
 use std::time::SystemTime;
 
 use clap::Args;
-use raftmq::client::Consumer;
-use raftmq::client::ConsumerOptions;
-use raftmq::client::Delivery;
-use raftmq::client::ReceiveOptions;
-use raftmq::client::Received;
+use raftmq_client::Consumer;
+use raftmq_client::ConsumerOptions;
+use raftmq_client::Delivery;
+use raftmq_client::ReceiveOptions;
+use raftmq_client::Received;
 use raftmq_proto::names;
 use serde::Serialize;
 

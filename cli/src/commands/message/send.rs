@@ -6,10 +6,10 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use clap::Args;
-use raftmq::client::OutgoingMessage;
-use raftmq::client::Producer;
-use raftmq::client::ProducerOptions;
-use raftmq::client::Sent;
+use raftmq_client::OutgoingMessage;
+use raftmq_client::Producer;
+use raftmq_client::ProducerOptions;
+use raftmq_client::Sent;
 use serde::Serialize;
 
 use crate::commands::EndpointArgs;
@@ -135,7 +135,7 @@ struct AttemptView {
 
 impl From<Sent> for SentView {
     fn from(sent: Sent) -> Self {
-        let attempt = |attempt: raftmq::client::Attempt| AttemptView {
+        let attempt = |attempt: raftmq_client::Attempt| AttemptView {
             broker_name: attempt.broker_name,
             latency_us: attempt.elapsed.as_micros(),
             error: attempt.error.to_string(),

@@ -3,6 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use raftmq_client::remoting::CallError;
+use raftmq_client::remoting::Cluster;
+use raftmq_client::remoting::Queue;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::codes;
 use serde::Deserialize;
@@ -11,9 +14,6 @@ use super::queue::CopiedOffset;
 use super::queue::QueueCopy;
 use super::retries;
 use super::settings;
-use crate::classic::CallError;
-use crate::classic::Cluster;
-use crate::classic::Queue;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -158,7 +158,7 @@ fn about(code: i32, topic: &str, group: &str, queue: &Queue) -> Frame {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::classic::tests::cluster;
+    use crate::commands::migrate::fake::cluster;
 
     #[tokio::test]
     async fn groups_that_are_not_known_are_not_taken_for_none() {

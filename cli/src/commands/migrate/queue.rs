@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::settings;
-use crate::classic;
-use crate::classic::CallError;
-use crate::classic::Cluster;
-use crate::classic::Queue;
 use parking_lot::Mutex;
+use raftmq_client::remoting;
+use raftmq_client::remoting::CallError;
+use raftmq_client::remoting::Cluster;
+use raftmq_client::remoting::Queue;
 use raftmq_proto::limits::PROPERTY_BYTES_MAX;
 use raftmq_proto::names::COPY_BORN_MS;
 use raftmq_proto::names::COPY_OF;
@@ -394,7 +394,7 @@ impl QueueCopy {
     }
 
     fn header(&self, code: i32, record: &Record, system_flag: i32) -> Frame {
-        classic::send(code, TOOLS_GROUP, &self.topic, &self.target)
+        remoting::send(code, TOOLS_GROUP, &self.topic, &self.target)
             .with("f", system_flag)
             .with("g", record.born_ms)
     }
@@ -442,7 +442,7 @@ pub fn next_offset(answer: &Frame, records: &[Record]) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::classic::tests::cluster;
+    use crate::commands::migrate::fake::cluster;
 
     /// Its broker takes neither batches nor compressed messages. A replica is away. The queue ends at 7, and has no copies.
     async fn copy(min_offset: i64) -> QueueCopy {

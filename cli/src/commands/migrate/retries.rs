@@ -5,13 +5,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftmq_client::remoting::CallError;
+use raftmq_client::remoting::Cluster;
 use raftmq_proto::names;
 
 use super::offsets;
 use super::queue::QueueCopy;
 use super::queue::next_offset;
-use crate::classic::CallError;
-use crate::classic::Cluster;
 
 /// Copies what the group has not tried again at the source, and notes there that it has.
 pub async fn take_along(

@@ -3,6 +3,9 @@
 use std::collections::BTreeSet;
 use std::collections::HashMap;
 
+use raftmq_client::remoting::CallError;
+use raftmq_client::remoting::Cluster;
+use raftmq_client::remoting::Queue;
 use raftmq_proto::names;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::codes;
@@ -10,10 +13,6 @@ use raftmq_proto::route::BROKER_NAMES;
 use serde::Deserialize;
 use serde_json::Value;
 use serde_json::json;
-
-use crate::classic::CallError;
-use crate::classic::Cluster;
-use crate::classic::Queue;
 
 /// What RocketMQ makes for itself.
 const OWN_TOPICS: [&str; 8] = [
@@ -390,7 +389,7 @@ mod tests {
     use parking_lot::Mutex;
 
     use super::*;
-    use crate::classic::tests::cluster;
+    use crate::commands::migrate::fake::cluster;
 
     #[tokio::test]
     async fn groups_are_made_where_they_are_missing_and_one_that_is_refused_holds_up_no_others() {

@@ -4,6 +4,9 @@
 
 use std::collections::HashMap;
 
+use raftmq_client::remoting::CallError;
+use raftmq_client::remoting::Cluster;
+use raftmq_client::remoting::Queue;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::codes;
 use serde::Deserialize;
@@ -11,9 +14,6 @@ use serde::Serialize;
 
 use super::offsets;
 use super::queue::bound;
-use crate::classic::CallError;
-use crate::classic::Cluster;
-use crate::classic::Queue;
 
 /// Where RocketMQ keeps messages of transactions, and the group with which it looks whether they have ended.
 const HALF_MESSAGES: &str = "RMQ_SYS_TRANS_HALF_TOPIC";

@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::StreamExt;
+use raftmq_client::remoting::CallError;
+use raftmq_client::remoting::Cluster;
+use raftmq_client::remoting::Queue;
 use raftmq_proto::names;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::codes;
 use serde::Deserialize;
 
 use super::Topic;
-use crate::classic::CallError;
-use crate::classic::Cluster;
-use crate::classic::Queue;
 use crate::commands::migrate::retries;
 
 /// Groups that are looked at at once.
@@ -135,7 +135,7 @@ mod tests {
 
     use super::super::pair::Pair;
     use super::*;
-    use crate::classic::tests::cluster;
+    use crate::commands::migrate::fake::cluster;
 
     #[tokio::test]
     async fn a_queue_that_cannot_be_asked_holds_up_no_others() {

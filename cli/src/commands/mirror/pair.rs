@@ -9,6 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use raftmq_client::remoting::CallError;
+use raftmq_client::remoting::Cluster;
+use raftmq_client::remoting::Queue;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::codes;
 use raftmq_proto::remoting::record::Record;
@@ -16,9 +19,6 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::stretches::Stretches;
-use crate::classic::CallError;
-use crate::classic::Cluster;
-use crate::classic::Queue;
 use crate::commands::migrate::offsets;
 use crate::commands::migrate::queue::QueueCopy;
 use crate::commands::migrate::queue::bound;
@@ -333,7 +333,7 @@ fn group_name(one: &str, other: &str) -> Result<String, CallError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::classic::tests::cluster;
+    use crate::commands::migrate::fake::cluster;
 
     /// Operators who switch clusters at a wrong `0 left` would lose messages.
     #[tokio::test]

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use raftmq::client::AdminError;
-use raftmq::client::CallError;
+use raftmq_client::AdminError;
+use raftmq_client::CallError;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::ClusterStatusResponse;
 use raftmq_proto::raftmq::DescribeTopicResponse;

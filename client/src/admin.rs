@@ -162,10 +162,10 @@ impl Admin {
     /// Asks the addresses in turn until one answers, be it with a refusal.
     ///
     /// ```no_run
-    /// # use raftmq::client::Admin;
+    /// # use raftmq_client::Admin;
     /// # use raftmq_proto::raftmq::ListTopicsRequest;
     /// # use raftmq_proto::raftmq::admin_client::AdminClient;
-    /// # async fn example() -> Result<(), raftmq::client::AdminError> {
+    /// # async fn example() -> Result<(), raftmq_client::AdminError> {
     /// let admin = Admin::new(vec!["127.0.0.1:8183".to_owned()]);
     /// let topics = admin.call(ListTopicsRequest::default(), AdminClient::list_topics).await?;
     /// # Ok(())

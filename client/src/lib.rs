@@ -24,6 +24,7 @@ mod message_id;
 pub mod probe;
 mod producer;
 mod pull;
+pub mod remoting;
 mod route;
 mod session;
 

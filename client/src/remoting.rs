@@ -1,4 +1,4 @@
-//! A cluster of RocketMQ or RaftMQ, as classic clients see it: over the remoting protocol.
+//! A client for the remoting protocol of RocketMQ 4. It works with RocketMQ and RaftMQ clusters.
 
 use std::collections::HashMap;
 use std::io;
@@ -11,7 +11,6 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::future::Shared;
 use parking_lot::Mutex;
-use raftmq::client::credentials;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::codes;
 use raftmq_proto::remoting::read_frame;
@@ -24,8 +23,7 @@ use tokio::io::BufReader;
 use tokio::io::BufWriter;
 use tokio::sync::oneshot;
 
-use crate::exit::Exit;
-use crate::exit::Failure;
+use crate::credentials;
 
 /// Longer than a pull waits for messages.
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
@@ -34,10 +32,25 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
+    /// The connection failed or the request timed out. The request may have been executed.
     #[error("{address} cannot be reached: {source}")]
-    Broken { address: String, source: io::Error },
+    Broken {
+        /// The server, as `host:port`.
+        address: String,
+        /// The I/O error.
+        source: io::Error,
+    },
+    /// The server rejected the request.
     #[error("{address} refused: {text} (code {code})")]
-    Refused { address: String, code: i32, text: String },
+    Refused {
+        /// The server, as `host:port`.
+        address: String,
+        /// The response code (`ResponseCode` in RocketMQ).
+        code: i32,
+        /// The remark of the response.
+        text: String,
+    },
+    /// The response of the named server could not be decoded.
     #[error("{0} answered something that is not understood")]
     Malformed(String),
     /// There is no such topic.
@@ -55,20 +68,12 @@ impl CallError {
     }
 }
 
-impl From<CallError> for Failure {
-    fn from(error: CallError) -> Self {
-        match error {
-            CallError::Broken { .. } => Self::new(Exit::Unavailable, error),
-            CallError::NotFound(_) => Self::new(Exit::NotFound, error),
-            _ => Self::failed(error),
-        }
-    }
-}
-
 /// A queue of a topic, as its clients name it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Queue {
+    /// The name of the broker group.
     pub broker: String,
+    /// The queue id within that broker group.
     pub id: u32,
 }
 
@@ -130,6 +135,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
+    /// Creates a client for the name server at `host:port`. It connects on the first request.
     pub fn new(name_server: String) -> Self {
         let (brokers, links) = Default::default();
         Self { name_server, brokers, links, credentials: credentials() }
@@ -188,19 +194,6 @@ impl Cluster {
     /// Names of the clusters that the name server knows.
     pub async fn names(&self) -> Result<Vec<String>, CallError> {
         Ok(self.clusters().await?.cluster_addr_table.into_keys().collect())
-    }
-
-    /// Refuses to copy a cluster onto itself.
-    pub async fn check_differs(&self, other: &Self) -> Result<(), Failure> {
-        tokio::try_join!(self.brokers(), other.brokers())?;
-        let brokers = other.brokers.lock().clone();
-        let is_there = |(name, address): (&String, &String)| brokers.get(name) == Some(address);
-        let is_same = self.brokers.lock().iter().any(is_there);
-        match is_same {
-            true => Err(Failure::usage("both addresses lead to the same cluster")
-                .hint("name a name server of each of the two clusters")),
-            false => Ok(()),
-        }
     }
 
     async fn clusters(&self) -> Result<Clusters, CallError> {
@@ -400,8 +393,7 @@ async fn listen(reader: impl AsyncRead + Unpin, awaited: Awaited) {
 }
 
 #[cfg(test)]
-pub mod tests {
-    use serde_json::json;
+mod tests {
     use tokio::io::AsyncReadExt;
     use tokio::net::TcpListener;
 
@@ -411,28 +403,6 @@ pub mod tests {
 
     async fn bind() -> TcpListener {
         TcpListener::bind("127.0.0.1:0").await.unwrap()
-    }
-
-    /// A cluster with one server, which is the name server and the brokers `a` and `b`, and answers like this.
-    pub async fn cluster(answer: impl Fn(&Frame) -> Frame + Send + 'static) -> Cluster {
-        let listener = bind().await;
-        let address = listener.local_addr().unwrap().to_string();
-        let [a, b] =
-            ["a", "b"].map(|name| json!({ "brokerName": name, "brokerAddrs": { "0": address } }));
-        let clusters = json!({ "brokerAddrTable": { "a": a, "b": b }, "clusterAddrTable": {} });
-        tokio::spawn(async move {
-            let mut stream = BufReader::new(listener.accept().await.unwrap().0);
-            while let Ok(Some(request)) = read_frame(&mut stream, |_| true).await {
-                let answer = match request.code {
-                    codes::GET_BROKER_CLUSTER_INFO => {
-                        request.response(codes::SUCCESS).with_body(clusters.to_string())
-                    }
-                    _ => answer(&request),
-                };
-                stream.write_all(&answer.encode()).await.unwrap();
-            }
-        });
-        Cluster::new(address)
     }
 
     #[tokio::test]

@@ -1,0 +1,33 @@
+//! A fake remoting server for the unit tests of `migrate` and `mirror`.
+
+use raftmq_client::remoting::Cluster;
+use raftmq_proto::remoting::Frame;
+use raftmq_proto::remoting::codes;
+use raftmq_proto::remoting::read_frame;
+use serde_json::json;
+use tokio::io::AsyncWriteExt;
+use tokio::io::BufReader;
+use tokio::net::TcpListener;
+
+/// Starts one server that acts as the name server and as the brokers `a` and `b`, and returns a
+/// client for it. `answer` computes the response to each request.
+pub async fn cluster(answer: impl Fn(&Frame) -> Frame + Send + 'static) -> Cluster {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let [a, b] =
+        ["a", "b"].map(|name| json!({ "brokerName": name, "brokerAddrs": { "0": address } }));
+    let clusters = json!({ "brokerAddrTable": { "a": a, "b": b }, "clusterAddrTable": {} });
+    tokio::spawn(async move {
+        let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+        while let Ok(Some(request)) = read_frame(&mut stream, |_| true).await {
+            let answer = match request.code {
+                codes::GET_BROKER_CLUSTER_INFO => {
+                    request.response(codes::SUCCESS).with_body(clusters.to_string())
+                }
+                _ => answer(&request),
+            };
+            stream.write_all(&answer.encode()).await.unwrap();
+        }
+    });
+    Cluster::new(address)
+}
