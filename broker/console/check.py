@@ -3,7 +3,6 @@
 
     check.py RAFTMQ AXE.js DIRECTORY [PART...]      all parts, or those that are named; screenshots are left in DIRECTORY
     TOPICS=200                                      instead of 10,000; there is a consumer group for every tenth
-    JUDGE_SPEED=1                                   times above their limits fail; they are always printed
 
 Every part also fails on an error in the browser's console that it does not expect.
 """
@@ -47,10 +46,9 @@ PAGES = {
 wrong = []
 
 
-def measured(what, value, limit, unit="ms"):
-    print(f"  {what}: {value:.4g} {unit} (limit {limit:.4g})")
-    if value > limit and os.environ.get("JUDGE_SPEED"):
-        wrong.append(f"{what} is above its limit")
+def measured(name, value):
+    """Prints a measurement, which benchmarks/limits.sh compares with its limit."""
+    print(f"measured {name} {value:.1f}")
 
 
 def look(browser, name):
@@ -350,7 +348,7 @@ def speed(browser, cluster):
     """Time until each page is complete, size, and what open consoles cost a sender. Times are medians."""
     here = cluster.here
     for name, (address, *_) in PAGES.items():
-        measured(f"page {name}", median(browser.open(address) for _ in range(5)), 100 if name == "overview" else 1000)
+        measured(f"console_page_{name}_ms", median(browser.open(address) for _ in range(5)))
     files = ["", *re.findall(r'"(console/[\w.]+)"', here.call("GET", "/"))]
 
     def empty_page_ms():
@@ -366,7 +364,7 @@ def speed(browser, cluster):
 
     print(f"  for comparison, a page of one word: {median(empty_page_ms() for _ in range(5)):.0f} ms")
     browser.expect_errors("favicon.ico")
-    measured("all answers for the overview, one after the other, without a browser", median(answers_ms() for _ in range(5)), 100)
+    measured("console_overview_requests_ms", median(answers_ms() for _ in range(5)))
     size = sum(len(gzip.compress(here.call("GET", f"/{file}").encode())) for file in files)
     print(f"  {len(files)} files, compressed: {size / 1000:.0f} KB (limit 300)")
     assert size < 300_000
@@ -399,7 +397,7 @@ def speed(browser, cluster):
             refreshing.result()
     for what, times in [("no console", closed), ("the requests of 30 consoles", opened)]:
         print(f"  {len(times)} sends with {what}: median {median(times):.2f} ms, 99 % within {sorted(times)[len(times) * 99 // 100]:.2f} ms")
-    measured("median send with consoles", 100 * median(opened) / median(closed), 125, "% of that without")
+    measured("console_send_latency_percent", 100 * median(opened) / median(closed))
 
 
 def nodes(browser, cluster):
@@ -442,7 +440,7 @@ def failover(browser, cluster):
     begun = time.monotonic()
     browser.sees("0 of 3 nodes may fail", f"{old.name}: does not answer")
     until("the new leader on the page", lambda: (new := cluster.leader()) and new.name in browser.texts(".figures")[0])
-    measured("from the kill until the page names the new leader", time.monotonic() - begun, 6, "s")
+    measured("console_shows_new_leader_ms", 1000 * (time.monotonic() - begun))
     look(browser, "overview-after-kill")
     old.start()
     browser.sees("1 of 3 nodes may fail")

@@ -2,9 +2,10 @@
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use clap::{Parser, Subcommand};
 use futures::{StreamExt as _, stream};
 use raftmq_chaos_tests::check::{self, Finding, Verdict};
@@ -26,7 +27,7 @@ Examples:
   chaos drill kill-leader --seed 7    one drill; its report is chaos-runs/kill-leader-7/report.html
   chaos drill kill-all --load java    the same faults under another load
   chaos suite smoke                   the quick ones
-  chaos suite ci --budget 30          each drill once
+  chaos suite ci --shard 1/4          a quarter of the drills, once each
   chaos suite messages --jobs 6       every fault under everything that messages can do
   chaos compare                       the same faults for Apache RocketMQ, side by side
   chaos selftest                      show that planted bugs are caught
@@ -36,7 +37,7 @@ The brokers are processes of the raftmq binary beside this one, or of RAFTMQ_BIN
 A run's directory has report.html and summary.md for people, report.json for machines, history.jsonl
 with every operation, and the servers' own logs.
 Exit codes: 0 pass, 1 fail, 2 unknown: a fault had no effect, or the machine lacks something.
-A suite runs a drill whose verdict is unknown again, with other seeds.";
+If a fault had no effect, a suite repeats the drill with the next seed.";
 
 /// Failure drills: breaks a cluster of real processes under load, and judges what it promised.
 #[derive(Parser)]
@@ -48,6 +49,10 @@ pub struct Cli {
     /// Where runs leave their histories and reports
     #[arg(long, global = true, default_value = "chaos-runs", value_name = "DIRECTORY")]
     runs: PathBuf,
+
+    /// Also enforce the latency limits of drills; needs an idle machine
+    #[arg(long, global = true)]
+    benchmark: bool,
 }
 
 #[derive(Subcommand)]
@@ -74,6 +79,9 @@ enum Verb {
         /// No further drill begins after this number of minutes
         #[arg(long, default_value_t = 60)]
         budget: u64,
+        /// Run only every Nth drill, beginning with the Kth
+        #[arg(long, default_value = "1/1", value_name = "K/N")]
+        shard: Shard,
         /// Skip drills that this machine cannot run; otherwise they count as unknown
         #[arg(long)]
         allow_missing: bool,
@@ -89,7 +97,7 @@ enum Verb {
         /// Its history.jsonl, beside its report.json
         history: PathBuf,
     },
-    /// Show that planted bugs are caught (`make selftest`)
+    /// Show that planted bugs are caught (`make extended SHARD=chaos-selftest`)
     Selftest {
         /// Only these bugs
         bugs: Vec<String>,
@@ -109,7 +117,7 @@ enum Verb {
         #[arg(long, default_value_t = 1)]
         seed: u64,
     },
-    /// Start Apache RocketMQ with a topic `bench`, and print where clients of gRPC connect (`make bench-peers`)
+    /// Start Apache RocketMQ with a topic `bench`, and print where clients of gRPC connect (`make bench SUITE=peers`)
     ///
     /// It ends with this command. Needs Java and Maven.
     Rocketmq {
@@ -129,7 +137,7 @@ pub fn exit_code(verdict: Verdict) -> u8 {
 }
 
 pub async fn run(cli: Cli) -> anyhow::Result<Verdict> {
-    let book = Book { runs: cli.runs };
+    let book = Book { runs: cli.runs, benchmark: cli.benchmark };
     match cli.verb {
         Verb::Probe => Ok(show_probe()),
         Verb::List => {
@@ -146,9 +154,9 @@ pub async fn run(cli: Cli) -> anyhow::Result<Verdict> {
             }
             book.drill(&drill, seed).await
         }
-        Verb::Suite { name, budget, allow_missing, seed, jobs } => {
+        Verb::Suite { name, budget, shard, allow_missing, seed, jobs } => {
             let budget = Duration::from_secs(60 * budget);
-            let suite = Suite { budget, allow_missing, seed, jobs: jobs.into() };
+            let suite = Suite { budget, shard, allow_missing, seed, jobs: jobs.into() };
             book.suite(&name, &suite).await
         }
         Verb::Check { history } => {
@@ -156,7 +164,8 @@ pub async fn run(cli: Cli) -> anyhow::Result<Verdict> {
             let report = std::fs::read(history.with_file_name("report.json"))?;
             let report: serde_json::Value = serde_json::from_slice(&report)?;
             let drill = find(report["drill"].as_str().unwrap_or_default())?;
-            let findings = check::all(&events, &drill.expectations());
+            let findings =
+                check::all(&events, &Drill { benchmark: book.benchmark, ..drill }.expectations());
             show_findings(&findings);
             let passed = findings.iter().filter(|it| it.verdict == Verdict::Pass).count();
             say!("{passed} of {} checkers pass", findings.len());
@@ -196,9 +205,30 @@ fn find(name: &str) -> anyhow::Result<Drill> {
 /// Seeds that are tried for a drill of a suite whose verdict is unknown, and for a planted bug.
 const ATTEMPTS_MAX: u64 = 3;
 
+/// One of `count` disjoint parts of a suite.
+#[derive(Clone, Copy)]
+struct Shard {
+    /// From 1 to `count`.
+    number: usize,
+    count: usize,
+}
+
+impl FromStr for Shard {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        text.split_once('/')
+            .and_then(|(number, count)| number.parse().ok().zip(count.parse().ok()))
+            .filter(|(number, count)| (1..=*count).contains(number))
+            .map(|(number, count)| Self { number, count })
+            .ok_or_else(|| "expected K/N with K from 1 to N, such as 2/4".to_owned())
+    }
+}
+
 /// How a suite is run.
 struct Suite {
     budget: Duration,
+    shard: Shard,
     allow_missing: bool,
     seed: u64,
     jobs: usize,
@@ -207,49 +237,54 @@ struct Suite {
 /// Where runs are kept, and how they are made and shown.
 struct Book {
     runs: PathBuf,
+    benchmark: bool,
 }
 
 impl Book {
+    /// Runs one drill and prints its result.
+    ///
+    /// # Errors
+    /// The machine lacks something that the drill needs, or the harness itself failed.
     async fn drill(&self, drill: &Drill, seed: u64) -> anyhow::Result<Verdict> {
+        let drill = &Drill { benchmark: self.benchmark, ..*drill };
         if let Some(missing) = probe::missing(drill.needs) {
-            show_not_run(drill, seed, &format!("this machine lacks {missing}"));
-            return Ok(Verdict::Unknown);
+            bail!("this machine lacks {missing}");
         }
         let prepared = *drill;
-        let prepare = tokio::task::spawn_blocking(move || drill::prepare(&prepared));
-        if let Err(error) = prepare.await? {
-            show_not_run(drill, seed, &format!("{error:#}"));
-            return Ok(Verdict::Unknown);
-        }
+        tokio::task::spawn_blocking(move || drill::prepare(&prepared)).await??;
         let directory = drill::directory(&self.runs, drill.name, seed);
         let options = Options { seed, directory: directory.clone(), environment: Vec::new() };
         let run = drill::run(drill, &options).await?;
         show(&run, &directory);
+        let harness_failed = run.findings.iter().any(|finding| finding.checker == "harness");
+        ensure!(run.verdict == Verdict::Fail || !harness_failed, "the harness failed");
         Ok(run.verdict)
     }
 
     async fn suite(&self, name: &str, suite: &Suite) -> anyhow::Result<Verdict> {
         let drills = drill::suite(name).context("suites are smoke, ci and messages")?;
         let begin = Instant::now();
-        let verdicts = stream::iter(&drills)
+        let Shard { number, count } = suite.shard;
+        let verdicts = stream::iter(drills.iter().skip(number - 1).step_by(count))
             .map(async |drill| {
-                let is_missing = probe::missing(drill.needs).is_some();
-                // A fault whose chance had no effect may have one with the next seed.
+                if let Some(missing) = probe::missing(drill.needs).filter(|_| suite.allow_missing) {
+                    say!("{:<42} SKIPPED  this machine lacks {missing}", drill.name);
+                    return Verdict::Pass;
+                }
+                // A random fault that had no effect may have one with the next seed. Failures and
+                // errors of the harness are never retried.
                 for seed in suite.seed..suite.seed + ATTEMPTS_MAX {
                     if begin.elapsed() > suite.budget {
                         show_not_run(drill, seed, "no time left");
-                        return Verdict::Unknown;
+                        break;
                     }
-                    // One drill that cannot run does not end the suite.
-                    let verdict = self.drill(drill, seed).await.unwrap_or_else(|error| {
-                        show_not_run(drill, seed, &format!("{error:#}"));
-                        Verdict::Unknown
-                    });
-                    if is_missing && suite.allow_missing {
-                        return Verdict::Pass;
-                    }
-                    if is_missing || verdict != Verdict::Unknown {
-                        return verdict;
+                    match self.drill(drill, seed).await {
+                        Ok(Verdict::Unknown) => (),
+                        Ok(verdict) => return verdict,
+                        Err(error) => {
+                            show_not_run(drill, seed, &format!("{error:#}"));
+                            break;
+                        }
                     }
                 }
                 Verdict::Unknown

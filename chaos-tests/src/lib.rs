@@ -40,4 +40,4 @@ pub mod selftest;
 mod wait;
 
 use wait::must;
-pub use wait::{Unmet, judged, until};
+pub use wait::{Unmet, report_measurement, until};

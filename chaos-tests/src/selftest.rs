@@ -1,7 +1,7 @@
 //! Shows that the harness catches bugs: each planted bug of the product must fail its drill.
 //!
 //! A checker that passes everything fails here. Needs a `raftmq` that was built with planted bugs
-//! (`make selftest`); the table in `docs/planted-bugs.md` names the drill that should catch each, and the checkers
+//! (`make extended SHARD=chaos-selftest`); the table in `docs/planted-bugs.md` names the drill that should catch each, and the checkers
 //! that count: others may fail on a busy machine without the bug.
 
 use std::path::Path;
@@ -11,7 +11,7 @@ use anyhow::{Context, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::check::{Finding, Verdict};
-use crate::drill::{self, Options};
+use crate::drill::{self, Drill, Options};
 use crate::probe;
 
 /// Tells a process of the product which bug it has.
@@ -38,7 +38,7 @@ pub async fn run(
 ) -> anyhow::Result<Vec<bool>> {
     ensure!(
         drill::subject()?.contains("planted bugs"),
-        "this raftmq has no planted bugs; `make selftest` builds one that has"
+        "this raftmq has no planted bugs; `make extended SHARD=chaos-selftest` builds one that has"
     );
     let wanted = |bug: &Bug| only.is_empty() || only.iter().any(|name| name == bug.name);
     stream::iter(bugs().filter(wanted))
@@ -75,6 +75,8 @@ async fn catch(
 ) -> anyhow::Result<Result<String, String>> {
     let drill = drill::find(bug.drill)
         .with_context(|| format!("bug {} names the drill {}", bug.name, bug.drill))?;
+    // Some bugs only make the group unavailable for a while, which the latency limits detect.
+    let drill = Drill { benchmark: true, ..drill };
     if let Some(missing) = probe::missing(drill.needs) {
         return Ok(Err(format!("this machine lacks {missing}")));
     }

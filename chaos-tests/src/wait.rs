@@ -32,10 +32,10 @@ macro_rules! must {
 }
 pub(crate) use must;
 
-/// A limit of speed, if it counts: in `make nightly` and `make selftest` only, which set JUDGE_SPEED. Elsewhere other
-/// work may have the processors.
-pub fn judged<T>(limit: T) -> Option<T> {
-    std::env::var_os("JUDGE_SPEED").map(|_| limit)
+/// Prints a measurement. Tests never assert on it: `benchmarks/limits.sh` compares it with its row
+/// in `benchmarks/limits.txt`.
+pub fn report_measurement(name: &str, value: u128) {
+    println!("measured {name} {value}");
 }
 
 const PAUSE: Duration = Duration::from_millis(50);

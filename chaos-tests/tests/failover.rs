@@ -13,7 +13,7 @@ use raftmq_chaos_tests::driver::Client;
 use raftmq_chaos_tests::driver_load::{Consumer, Producer, Readers};
 use raftmq_chaos_tests::figures::{Figures, by_fault, undelivered};
 use raftmq_chaos_tests::history::monotonic_ns;
-use raftmq_chaos_tests::{judged, paths, until};
+use raftmq_chaos_tests::{paths, report_measurement, until};
 
 const KILL: &str = "leader killed";
 const KILLS: usize = 10;
@@ -29,8 +29,6 @@ const WHOLE: Duration = Duration::from_secs(11);
 /// The same, so that classic clients have a route without the leader: they ask every 30 s, and name servers hear every 2 s
 /// who is back.
 const WHOLE_FOR_A_ROUTE: Duration = Duration::from_secs(35);
-/// The longest time without a send of a classic client that is connected to followers only.
-const CLASSIC_GAP_LIMIT_MS: u64 = 2_500;
 /// For everything that is left, on a machine with other work.
 const DRAIN_LIMIT: Duration = Duration::from_secs(300);
 
@@ -51,13 +49,12 @@ fn failed_sends_max(client: Client) -> usize {
 #[tokio::test(flavor = "multi_thread")]
 async fn applications_do_not_notice_that_ten_leaders_die() -> anyhow::Result<()> {
     let clients = [&Client::GRPC[..], &[Client::ClassicJava]].concat();
-    Box::pin(ten_leaders_die("leader-kills", &clients, WHOLE, failed_sends_max, None)).await
+    Box::pin(ten_leaders_die("leader-kills", &clients, WHOLE, failed_sends_max)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_classic_send_fails_when_each_leader_outlives_a_route() -> anyhow::Result<()> {
-    let (scratch, gap_limit_ms) = ("leader-kills-classic", judged(CLASSIC_GAP_LIMIT_MS));
-    Box::pin(ten_leaders_die(scratch, &Client::CLASSIC, WHOLE_FOR_A_ROUTE, |_| 0, gap_limit_ms))
+    Box::pin(ten_leaders_die("leader-kills-classic", &Client::CLASSIC, WHOLE_FOR_A_ROUTE, |_| 0))
         .await
 }
 
@@ -66,7 +63,6 @@ async fn ten_leaders_die(
     clients: &[Client],
     whole: Duration,
     failed_max: fn(Client) -> usize,
-    gap_limit_ms: Option<u64>,
 ) -> anyhow::Result<()> {
     let directory = paths::scratch(scratch)?;
     // Not later: a compiler would take the processors from the clients that run by then.
@@ -114,8 +110,8 @@ async fn ten_leaders_die(
         ensure!(lost.is_empty(), "{name}: acknowledged and lost: {lost:?}");
         ensure!(stored_twice.is_empty(), "{name}: stored twice: {stored_twice:?}");
         ensure!(*failed <= failed_max(client), "{name}: {failed} sends failed");
-        let is_quick = gap_limit_ms.is_none_or(|limit| gaps_ms.iter().all(|gap| *gap < limit));
-        ensure!(is_quick, "{name}: ms without a send: {gaps_ms:?}");
+        let longest_ms = gaps_ms.iter().copied().max().unwrap_or(0);
+        report_measurement(&format!("{scratch}_{name}_send_gap_ms"), longest_ms.into());
         if let Some(readers) = readers {
             readers.judge(&sends).await.context(name)?;
         }

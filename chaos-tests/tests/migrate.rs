@@ -11,7 +11,7 @@ use raftmq_chaos_tests::cluster::{Cluster, Size};
 use raftmq_chaos_tests::driver::{Client, Driver, bodies};
 use raftmq_chaos_tests::process::Process;
 use raftmq_chaos_tests::rocketmq::single::RocketMq;
-use raftmq_chaos_tests::{judged, paths, until};
+use raftmq_chaos_tests::{paths, report_measurement, until};
 use raftmq_proto::names;
 use raftmq_proto::raftmq::CreateTopicRequest;
 use serde_json::{Value, json};
@@ -304,7 +304,7 @@ async fn catch_up(driver: &Driver, group: &str) -> anyhow::Result<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "measures: `make bench-peers` runs it with a release build"]
+#[ignore = "a benchmark: make bench SUITE=peers"]
 async fn a_classic_consumer_catches_up_as_fast_as_from_rocketmq() -> anyhow::Result<()> {
     let directory = paths::scratch("catch-up")?;
     Client::ClassicJava.build()?;
@@ -348,7 +348,6 @@ async fn a_classic_consumer_catches_up_as_fast_as_from_rocketmq() -> anyhow::Res
     // More than a gigabyte.
     drop((rocketmq, clusters));
     std::fs::remove_dir_all(&directory)?;
-    let is_slower = judged(medians[0]).is_some_and(|wanted| medians[1] < wanted);
-    ensure!(!is_slower, "RaftMQ with one node is slower than RocketMQ");
+    report_measurement("catch_up_time_percent_of_rocketmq", (100 * medians[0] / medians[1]).into());
     Ok(())
 }

@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use raftmq_chaos_tests::cluster::{Cluster, Size};
 use raftmq_chaos_tests::disk::shim::{Settings, Shim};
 use raftmq_chaos_tests::place::ServerSite;
-use raftmq_chaos_tests::{judged, paths, until};
+use raftmq_chaos_tests::{paths, report_measurement, until};
 use raftmq_client::{
     Consumer, ConsumerOptions, OutgoingMessage, Producer, ProducerOptions, ReceiveOptions,
 };
@@ -122,9 +122,7 @@ async fn old_messages_on_a_slow_disk_hold_up_no_other_client() -> anyhow::Result
     }
     let reads = group.shims[0].counters()?.reads_delayed;
     ensure!(reads > 200, "only {reads} reads were slow");
-    if let Some(more) = judged(Duration::from_millis(1500)) {
-        ensure!(beside < alone + more, "a client waited for {beside:?}, and for {alone:?} before");
-    }
+    report_measurement("greeting_delay_by_slow_reads_ms", beside.saturating_sub(alone).as_millis());
     Ok(())
 }
 

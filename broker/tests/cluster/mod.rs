@@ -29,10 +29,11 @@ use tonic::transport::Channel;
 /// Longest wait for anything. Nothing that works comes near it, also on a slow machine with other work.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The limit for something that must be quick. It counts in `make nightly` only, which sets JUDGE_SPEED: elsewhere other
-/// work may have the processors.
-pub fn quick(limit: Duration) -> Duration {
-    if std::env::var_os("JUDGE_SPEED").is_some() { limit } else { PATIENCE }
+/// Prints a latency. Tests never assert on it: `benchmarks/limits.sh` compares it with its row in
+/// `benchmarks/limits.txt`.
+#[allow(dead_code, reason = "not every test program measures")]
+pub fn report_latency(name: &str, latency: Duration) {
+    println!("measured {name}_ms {}", latency.as_millis());
 }
 
 /// Addresses and data of the nodes; nodes may be down.

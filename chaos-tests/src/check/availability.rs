@@ -21,9 +21,11 @@ pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
     } else if topics.is_empty() {
         judge.unknown("no send was acknowledged before the first fault");
     }
+    let latency_limit_ms = expect.write_gap_max_ms.filter(|_| expect.benchmark);
+    let limit_ms = expect.failover_max_ms.or(latency_limit_ms);
     for topic in topics {
         for (window, gap_ms) in view.windows.iter().zip(gaps_ms(view, |it| it.topic == topic)) {
-            if let Some(limit_ms) = expect.write_gap_max_ms.filter(|limit_ms| gap_ms > *limit_ms) {
+            if let Some(limit_ms) = limit_ms.filter(|limit_ms| gap_ms > *limit_ms) {
                 let title = window.title();
                 let text = format!(
                     "{title}: no send to topic {topic} was acknowledged for {gap_ms} ms, limit {limit_ms} ms"
@@ -32,8 +34,10 @@ pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
             }
         }
     }
-    for window in &view.windows {
-        settling::judge(view, window, expect, &mut judge);
+    if expect.benchmark {
+        for window in &view.windows {
+            settling::judge(view, window, expect, &mut judge);
+        }
     }
     let longest_ms = write_gaps_ms(view).into_iter().max().unwrap_or(0);
     judge.finish(format!("{} faults; longest write gap {longest_ms} ms", view.windows.len()))
@@ -109,6 +113,16 @@ mod tests {
         assert_eq!(judged(&history, 1509), [text]);
         // It lasts until the end of the load.
         assert_eq!(write_gaps_ms(&View::new(&run(10_000).events)), [4010]);
+    }
+
+    #[test]
+    fn only_the_failover_limit_applies_outside_of_benchmarks() {
+        let history = run(1500);
+        let verdict = |expect| check(&View::new(&history.events), &expect).verdict;
+        let test = Expectations { benchmark: false, ..Expectations::default() };
+        let latency = Expectations { write_gap_max_ms: Some(1000), ..test.clone() };
+        assert_eq!(verdict(latency), Verdict::Pass);
+        assert_eq!(verdict(Expectations { failover_max_ms: Some(1000), ..test }), Verdict::Fail);
     }
 
     #[test]

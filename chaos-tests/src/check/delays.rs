@@ -141,7 +141,7 @@ impl Delayed<'_> {
         let latest_ns = wanted_ns.saturating_add(expect.late_max_ms.saturating_mul(1_000_000));
         let between = (wanted_ns.min(first.end_ns), first.end_ns.min(latest_ns));
         let judged = !asked_late && is_calm(&view.windows, between, SETTLING_NS);
-        if judged && late_ms > expect.late_max_ms {
+        if expect.benchmark && judged && late_ms > expect.late_max_ms {
             let max_ms = expect.late_max_ms;
             let text = format!(
                 "{} came {late_ms} ms after it was due, at most {max_ms} ms are allowed",

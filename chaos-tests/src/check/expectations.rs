@@ -112,7 +112,7 @@ impl Checker {
 }
 
 /// What a drill demands. The default suits a drill that sends, reads every replica at the end and
-/// makes at least one fault; it demands no speed.
+/// makes at least one fault.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Expectations {
     /// Checkers that must have something to look at; without it they are unknown.
@@ -127,6 +127,13 @@ pub struct Expectations {
     pub ok_sends_per_fault_min: u64,
     /// Whether a send of an official client may fail, with all attempts that the client makes.
     pub sends_may_fail: bool,
+    /// Whether a benchmark requires every send to succeed, even if `sends_may_fail` is set.
+    pub benchmark_requires_all_sends: bool,
+    /// The group must acknowledge sends again within this time, which is shorter than the fault.
+    /// The limit shows that the group failed over instead of waiting, so it always applies.
+    pub failover_max_ms: Option<u64>,
+    /// Whether the latency limits apply: `write_gap_max_ms`, `settling_max_ms` and `late_max_ms`.
+    pub benchmark: bool,
     /// Longest allowed time without an acknowledged send around a fault.
     pub write_gap_max_ms: Option<u64>,
     /// Longest allowed time from a fault's end until sends are answered as quickly as before it.
@@ -156,6 +163,9 @@ impl Default for Expectations {
             faults_min: 1,
             ok_sends_per_fault_min: 1,
             sends_may_fail: true,
+            benchmark_requires_all_sends: false,
+            failover_max_ms: None,
+            benchmark: true,
             write_gap_max_ms: None,
             settling_max_ms: None,
             clock_slack_ms: 100,

@@ -41,7 +41,7 @@ pub fn find(name: &str) -> Option<Drill> {
     plan(name).or_else(|| loads().find_map(under))
 }
 
-/// The drills of a suite: `smoke` takes a few minutes and is part of the project's own tests; `messages` has every fault
+/// The drills of a suite: `smoke` takes a minute and is part of `make test`; `messages` has every fault
 /// under the load `messages`; `ci` has most plans under their own loads, and a few under each other load.
 pub fn suite(name: &str) -> Option<Vec<Drill>> {
     let named = |names: &'static [&str]| names.iter().filter_map(|name| find(name));
@@ -65,17 +65,9 @@ pub fn suite(name: &str) -> Option<Vec<Drill>> {
     })
 }
 
-/// Leaders are killed in `administration`.
-const SMOKE: &[&str] = &[
-    "administration",
-    "pause-leader",
-    "isolate-leader",
-    "power-cut-all",
-    "damaged-log",
-    "flush-error",
-    "clock-jump",
-    "features",
-];
+/// These drills cover what the simulation leaves out: RocksDB, name servers, admin requests and
+/// real file systems. All of them kill the leader.
+const SMOKE: &[&str] = &["features", "administration", "power-cut-all"];
 
 /// What moves all state of messages to another node, and what no other drill does to it.
 const TELLING: &[&str] = &[

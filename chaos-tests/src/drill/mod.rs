@@ -51,13 +51,18 @@ pub struct Drill {
     pub expect: fn() -> Expectations,
     /// Whether queues have an order to keep.
     pub is_ordered: bool,
+    /// Whether its latency limits apply. They need an idle machine, so tests leave this off.
+    pub benchmark: bool,
 }
 
 impl Drill {
     /// What the checkers are to demand of a run of it, at all its brokers.
     pub fn expectations(&self) -> Expectations {
         let replicas = (1..=self.size.brokers).map(|id| format!("broker-{id}")).collect();
-        let mut expect = Expectations { replicas, ..(self.expect)() };
+        let mut expect = Expectations { replicas, benchmark: self.benchmark, ..(self.expect)() };
+        if self.benchmark && expect.benchmark_requires_all_sends {
+            expect.sends_may_fail = false;
+        }
         expect.required.extend(self.requires);
         expect.skipped.extend((!self.is_ordered).then_some(Checker::Order));
         expect

@@ -5,7 +5,6 @@ use std::time::Duration;
 use super::Step;
 use crate::check::Expectations;
 use crate::fault::Fault;
-use crate::judged;
 use crate::load::{Admin, Queue, Workload};
 
 /// A follower that was away for some seconds needs a snapshot: for longer than messages are invisible
@@ -42,7 +41,7 @@ pub(super) fn queue_and_admin() -> Vec<Box<dyn Workload>> {
 
 /// Nothing is broken.
 pub(super) fn calm() -> Expectations {
-    Expectations { faults_min: 0, write_gap_max_ms: judged(5000), ..Expectations::default() }
+    Expectations { faults_min: 0, write_gap_max_ms: Some(5000), ..Expectations::default() }
 }
 
 /// A majority is up all the time, and a dead leader is noticed at once.
@@ -51,7 +50,7 @@ pub(super) fn available() -> Expectations {
         faults_min: 1,
         ok_sends_per_fault_min: 5,
         // Usually a fifth of a second; a machine with other work needs more.
-        write_gap_max_ms: judged(5000),
+        write_gap_max_ms: Some(5000),
         ..Expectations::default()
     }
 }
@@ -63,13 +62,13 @@ pub(super) fn unnoticed() -> Expectations {
 
 /// A majority is up all the time, but the leader's silence must be waited for.
 pub(super) fn silent_failure() -> Expectations {
-    Expectations { write_gap_max_ms: judged(10_000), ..available() }
+    Expectations { write_gap_max_ms: Some(10_000), ..available() }
 }
 
 /// The same, and no send of a classic client fails. A node without a leader refuses it after 2.5 s, which leaves 0.5 s for
 /// the next attempt: that is a limit of speed.
 pub(super) fn refused_in_time() -> Expectations {
-    Expectations { sends_may_fail: judged(()).is_none(), ..silent_failure() }
+    Expectations { benchmark_requires_all_sends: true, ..silent_failure() }
 }
 
 /// For a while nothing can be acknowledged.

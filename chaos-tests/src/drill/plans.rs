@@ -35,9 +35,10 @@ const NOTHING: Drill = Drill {
     requires: &[],
     expect: calm,
     is_ordered: true,
+    benchmark: false,
 };
 
-/// `make upgrade`. In no suite, since it needs the path of an earlier version.
+/// The drill of the shard `upgrade`. In no suite, since it needs the path of an earlier version.
 const UPGRADE: Drill = Drill {
     name: "upgrade",
     about: "Each server goes back to the version in RAFTMQ_OLD and up to this one, then the feature level \
@@ -327,7 +328,7 @@ pub const PLANS: &[Drill] = &[
         needs: &[Need::Shim],
         plan: |_| vec![step(Fault::SickDisk(Sickness::Hung), 12.0, 5.0)],
         // Long before the disk is well again.
-        expect: || Expectations { write_gap_max_ms: Some(8000), ..available() },
+        expect: || Expectations { failover_max_ms: Some(8000), ..available() },
         ..NOTHING
     },
     Drill {
@@ -344,7 +345,7 @@ pub const PLANS: &[Drill] = &[
         needs: &[Need::Shim],
         plan: |_| vec![step(Fault::SickDisk(Sickness::Full), 12.0, 5.0)],
         // Long before the disk has space again.
-        expect: || Expectations { write_gap_max_ms: Some(8000), ..available() },
+        expect: || Expectations { failover_max_ms: Some(8000), ..available() },
         ..NOTHING
     },
     Drill {

@@ -90,7 +90,8 @@ pub async fn run(drill: &Drill, options: &Options) -> anyhow::Result<Run> {
 fn command_line(drill: &Drill, options: &Options) -> String {
     let variables = options.environment.iter().map(|(name, value)| format!("{name}={value} "));
     let variables: String = variables.collect();
-    format!("{variables}chaos drill {} --seed {}", drill.name, options.seed)
+    let benchmark = if drill.benchmark { " --benchmark" } else { "" };
+    format!("{variables}chaos drill {} --seed {}{benchmark}", drill.name, options.seed)
 }
 
 struct Stages<'a> {

@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use futures::future::try_join_all;
 use raftmq_chaos_tests::cluster::{Cluster, Size};
 use raftmq_chaos_tests::driver::{Driver, bodies};
-use raftmq_chaos_tests::{judged, until};
+use raftmq_chaos_tests::{report_measurement, until};
 use raftmq_proto::raftmq::{CreateTopicRequest, RouteMember};
 use raftmq_proto::remoting::route;
 use raftmq_proto::v2::MessageType;
@@ -231,6 +231,6 @@ pub async fn queues_of_a_dead_follower_rest_for_half_a_minute(
     println!(
         "the queues of a dead follower took messages after {sent:?}, and were read after {read:?}"
     );
-    ensure!(judged(REST_MAX).is_none_or(|limit| read <= limit), "they were read after {read:?}");
+    report_measurement("dead_follower_queues_read_ms", read.as_millis());
     Ok(())
 }

@@ -44,7 +44,7 @@ const SCENARIOS_AT_ONCE: usize = 8;
 /// One that takes longer hangs: the longest healthy one needs a minute, and waits for others.
 const SCENARIO_LIMIT: Duration = Duration::from_secs(600);
 
-/// They measure how long clients wait when a member or a broker comes or goes. Only `make failover` runs them, each with
+/// They measure how long clients wait when a member or a broker comes or goes. Only the shard `client-failover` runs them, each with
 /// the machine for itself.
 const MEASURED: [&str; 4] = [
     "queues_move_within_a_second",
@@ -167,7 +167,7 @@ fn main() -> anyhow::Result<()> {
         lite::a_suspended_lite_topic_holds_up_no_other,
         lite::lite_topics_have_quotas,
         lite::illegal_names_of_lite_topics_are_refused,
-        // Only `make failover` runs it.
+        // See `MEASURED`.
         failover::message_groups_do_not_notice_that_the_leader_died,
     ];
     let of_all = scenarios![all =>
@@ -196,7 +196,7 @@ fn main() -> anyhow::Result<()> {
         tools::mqadmin_shows_and_changes,
         cross::messages_cross_protocols,
         cross::a_group_has_members_of_one_protocol,
-        // Only `make failover` runs these.
+        // See `MEASURED`.
         members::queues_move_within_a_second,
         failover::nobody_notices_that_the_leader_died,
         failover::queues_of_a_dead_follower_rest_for_half_a_minute,

@@ -4,19 +4,15 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use raftmq_chaos_tests::cluster::now_ms;
-use raftmq_chaos_tests::driver::{Client, Driver, EVENT_LIMIT};
-use raftmq_chaos_tests::{judged, until};
+use raftmq_chaos_tests::driver::{Driver, EVENT_LIMIT};
+use raftmq_chaos_tests::{report_measurement, until};
 use serde_json::{Value, json};
 
 use crate::Stage;
 
-/// How long a new division of the queues may take on a busy machine. Clients that are not told look every 20 s.
+/// Clients that get no notification rebalance every 20 s. Queues that move within half of that
+/// show that the broker sent one.
 const MOVED_WITHIN_MS: u64 = 10_000;
-/// The same where speed is judged: half a second for the brokers and for a client to start or stop, and the pauses of Java 5.
-/// It divides the queues at most once a second, and waits for half a second before it reads one that it has taken over.
-const JUDGED_JAVA_5_WITHIN_MS: u64 = 500 + 1_000 + 500;
-/// The same for clients that make no pauses.
-const JUDGED_WITHIN_MS: u64 = 1_000;
 /// Time for both members to read only their own queues.
 const SETTLED: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(20);
@@ -83,11 +79,9 @@ pub async fn queues_move_within_a_second(stage: &Stage<'_>) -> anyhow::Result<()
         ended = sending => return ended,
     };
     println!("ms until queues moved when a member came, ended, and was killed: {moved_ms:?}");
-    let judged_ms = match stage.client {
-        Client::ClassicJava => JUDGED_JAVA_5_WITHIN_MS,
-        _ => JUDGED_WITHIN_MS,
-    };
-    let limit_ms = judged(judged_ms).unwrap_or(MOVED_WITHIN_MS);
-    ensure!(moved_ms.iter().all(|it| *it < limit_ms), "{moved_ms:?} ms");
+    ensure!(moved_ms.iter().all(|it| *it < MOVED_WITHIN_MS), "{moved_ms:?} ms");
+    for ms in moved_ms {
+        report_measurement(&format!("rebalance_{}_ms", stage.client.name()), ms.into());
+    }
     Ok(())
 }

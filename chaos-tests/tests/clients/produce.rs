@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use futures::future::try_join_all;
 use raftmq_chaos_tests::cluster::now_ms;
 use raftmq_chaos_tests::driver::{Client, EVENT_LIMIT, bodies, in_turn};
-use raftmq_chaos_tests::{judged, until};
+use raftmq_chaos_tests::{report_measurement, until};
 use raftmq_proto::names;
 use raftmq_proto::v2::MessageType;
 use serde_json::{Value, json};
@@ -15,8 +15,6 @@ use crate::Stage;
 
 /// Sends that are under way at once.
 const AT_ONCE: usize = 20;
-/// The promise is far less: here it counts that nothing comes early.
-const LATE_MS_MAX: u64 = 15_000;
 
 pub async fn each_way_to_send_stores_once(stage: &Stage<'_>) -> anyhow::Result<()> {
     let (driver, topic) = (stage.driver, stage.topic(8).await?);
@@ -138,8 +136,8 @@ pub async fn delayed_messages_come_when_they_are_due(stage: &Stage<'_>) -> anyho
     for event in &events {
         let at_ms = event["at_ms"].as_u64().context("no time")?;
         let due_ms = due_ms[event["body"].as_str().context("no body")?];
-        let is_late = judged(LATE_MS_MAX).is_some_and(|late_ms| at_ms > due_ms + late_ms);
-        ensure!(at_ms >= due_ms && !is_late, "{event} was due at {due_ms}");
+        ensure!(at_ms >= due_ms, "{event} was due at {due_ms}");
+        report_measurement("delayed_message_lateness_ms", (at_ms - due_ms).into());
     }
     Ok(())
 }

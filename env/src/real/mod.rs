@@ -58,7 +58,12 @@ pub mod time {
 
     /// Time since the machine started. Unlike [`Instant`] it keeps counting while the machine is suspended.
     pub fn since_boot() -> Duration {
-        let time = rustix::time::clock_gettime(ClockId::Boottime);
+        #[cfg(target_os = "linux")]
+        let clock = ClockId::Boottime;
+        // On macOS, this clock keeps counting during sleep.
+        #[cfg(not(target_os = "linux"))]
+        let clock = ClockId::Monotonic;
+        let time = rustix::time::clock_gettime(clock);
         Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec.unsigned_abs() as u32)
     }
 
@@ -110,8 +115,13 @@ pub mod task {
             tokio::runtime::Builder::new_multi_thread()
                 .worker_threads(1)
                 .thread_name("transfer")
-                // On Linux this is for one thread. An error means that its priority is lower already.
-                .on_thread_start(|| _ = rustix::process::setpriority_process(None, TRANSFER_NICE))
+                .on_thread_start(|| {
+                    // Other systems would lower the priority of the whole process. An error means
+                    // that the priority is already lower.
+                    if cfg!(target_os = "linux") {
+                        _ = rustix::process::setpriority_process(None, TRANSFER_NICE);
+                    }
+                })
                 .enable_all()
                 .build()
         });
