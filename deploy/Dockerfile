@@ -3,7 +3,7 @@
 # Not built in this project's tests: those machines have no registry to take the base image from.
 FROM rust:1-bookworm AS build
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends librocksdb-dev libclang-dev python3 ca-certificates
+    && apt-get install -y --no-install-recommends libclang-dev python3 ca-certificates
 WORKDIR /src
 COPY . .
 # For backups in object stores: --build-arg FEATURES=object-store

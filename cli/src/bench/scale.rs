@@ -5,7 +5,7 @@
 //! The clients of the background load run at the lowest priority. Real ones have machines of their own: what counts is what
 //! the broker does for them. A row says how much they got done.
 //!
-//! Not here: starting the brokers (`docs/bench_scale.py`).
+//! Not here: starting the brokers (`benchmarks/scale.py`).
 
 use std::future::poll_fn;
 use std::iter;

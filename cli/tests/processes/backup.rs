@@ -280,11 +280,11 @@ fn the_node_that_is_left_begins_a_new_group_and_others_join_it() {
     cluster.send(0);
 }
 
-/// For `make backup-large`, which says how many gigabytes.
+/// Backs up `BACKUP_GB` GiB of messages (default: 10), and needs four times that in free space.
 #[test]
+#[ignore = "takes minutes: make extended SHARD=disks"]
 fn a_large_group_comes_back_whole() {
-    let Ok(gigabytes) = std::env::var("BACKUP_GB") else { return };
-    let bytes = gigabytes.parse::<u64>().unwrap() << 30;
+    let bytes = std::env::var("BACKUP_GB").map_or(10, |it| it.parse::<u64>().unwrap()) << 30;
     let cluster = Cluster::start(1);
     while cluster.status_of(0).unwrap()["log_bytes"].as_u64().unwrap() < bytes {
         cluster.fill(0);

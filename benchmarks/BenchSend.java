@@ -7,7 +7,7 @@ import org.apache.rocketmq.common.message.Message;
 
 /**
  * Sends messages of 1 KiB from 64 threads with an official Java client, and prints how many were acknowledged a second.
- * {@code bench_peers.py} runs it with: gRPC or remoting, the address, seconds to warm up, seconds to measure.
+ * {@code peers.py} runs it with: gRPC or remoting, the address, seconds to warm up, seconds to measure.
  */
 public final class BenchSend {
     private static final String TOPIC = "bench";

@@ -1,4 +1,4 @@
-"""Turns the JSON lines of docs/bench.sh into docs/performance.md."""
+"""Turns the JSON lines of benchmarks/throughput.sh into docs/performance.md."""
 
 import json
 import os
@@ -104,4 +104,4 @@ print(f"| the same, of one core | under 1 % | {idle['core_percent']:.1f} % |")
 print()
 print(f"Disk: fdatasync of a 4 KiB append p50 {fdatasync_p50 / 1e3:.2f} ms, p99 {fdatasync_p99 / 1e3:.2f} ms.")
 print()
-print("Commands: `make bench` (`docs/bench.sh` has each of them).")
+print("Commands: `make bench` (`benchmarks/throughput.sh` has each of them).")

@@ -109,13 +109,13 @@ done
 if [ -n "${OLD:-}" ]; then
     for side in old new; do
         printf '\n%s\n' "$side"
-        python3 docs/bench_table.py "$all/$side" | sed -n '/^|/p;/^Disk/p'
+        python3 benchmarks/throughput_table.py "$all/$side" | sed -n '/^|/p;/^Disk/p'
     done
 fi
 
 # What stands below the table was measured by hand, and stays.
 {
-    python3 docs/bench_table.py "$work"
+    python3 benchmarks/throughput_table.py "$work"
     echo
     sed -n '/^## /,$p' docs/performance.md
 } >"$work/performance.md"

@@ -60,7 +60,7 @@ def segments():
 
 def send_with_java(protocol, address, home):
     libraries = [PROGRAMS / "clients/java/lib/*", PROGRAMS / "clients/classic-java/5.3.3/lib/*"]
-    command = ["java", f"-Duser.home={home}", "-cp", ":".join(map(str, libraries)), ROOT / "docs/BenchSend.java"]
+    command = ["java", f"-Duser.home={home}", "-cp", ":".join(map(str, libraries)), ROOT / "benchmarks/BenchSend.java"]
     command += [protocol, address, str(JAVA_WARM_UP_S), str(ROUNDS * int(SECONDS))]
     rate = float(subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=600).stdout.splitlines()[-1])
     print(f"Java client, {protocol}: {rate:,.0f}/s", file=sys.stderr)

@@ -1,0 +1,69 @@
+#!/usr/bin/env bash
+# Maintains a copy of the source with injected bugs in target/planted (docs/planted-bugs.md).
+#
+#   planted-bugs.sh chaos [BUG...]   each bug must fail its drill
+#   planted-bugs.sh simulation       the simulation must find each bug that it can show
+#   planted-bugs.sh edit             creates the copy; hunks that do not apply go to .rej files
+#   planted-bugs.sh save             writes the changes in the copy back to the patch
+
+# shellcheck source=scripts/common.sh
+source "$(dirname "$0")/../scripts/common.sh"
+
+patch=$PWD/chaos-tests/planted-bugs.patch
+copy=$CARGO_TARGET_DIR/planted
+
+# The copy is a Git repository whose index holds the unpatched source.
+create_copy() {
+    rm -rf "$copy.new"
+    mkdir -p "$copy.new" "$copy"
+    git ls-files -z --cached --others --exclude-standard \
+        | tar --create --null --ignore-failed-read --files-from=- \
+        | tar --extract --directory="$copy.new"
+    git -C "$copy.new" init --quiet
+    git -C "$copy.new" add --all
+    local status=0
+    git -C "$copy.new" apply --quiet --reject "$patch" || status=$?
+    # Unchanged files keep their modification time, so that Cargo rebuilds only what changed.
+    (cd "$copy.new" && git ls-files --cached --others) | while read -r file; do
+        if cmp -s "$copy.new/$file" "$copy/$file"; then
+            touch --reference="$copy/$file" "$copy.new/$file"
+        else
+            touch --no-dereference "$copy.new/$file"
+        fi
+    done
+    if [ -d "$copy/target" ]; then
+        mv "$copy/target" "$copy.new/"
+    elif [ -d "$CARGO_TARGET_DIR/debug/deps" ]; then
+        # Reuses the compiled dependencies, but not our own crates.
+        mkdir "$copy.new/target"
+        tar --create --format=posix --directory="$CARGO_TARGET_DIR" --exclude='*raftmq*' \
+            --exclude='*.dwo' debug/.fingerprint debug/build debug/deps \
+            | tar --extract --directory="$copy.new/target"
+    fi
+    rm -rf "$copy"
+    mv "$copy.new" "$copy"
+    [ $status -eq 0 ] || fail "the patch does not apply; resolve the .rej files in $copy, then run: $0 save"
+}
+
+case ${1:-} in
+chaos)
+    create_copy
+    (cd "$copy" && scripts/setup.sh test && CARGO_TARGET_DIR=$copy/target cargo_workspace build --test docs)
+    rm -rf "$CARGO_TARGET_DIR/chaos/drills"/selftest-*
+    RAFTMQ_BIN=$copy/target/debug/raftmq chaos-tests/run.sh selftest --jobs 4 "${@:2}"
+    ;;
+simulation)
+    create_copy
+    "$copy/simulation/run.sh" selftest
+    ;;
+edit)
+    create_copy
+    echo "Edit the copy in $copy, then run: $0 save"
+    ;;
+save)
+    git -C "$copy" ls-files -z --others '*.rej' ':!target' | (cd "$copy" && xargs -0 rm -f)
+    git -C "$copy" add --intent-to-add --all
+    git -C "$copy" diff > "$patch"
+    ;;
+*) fail "usage: $0 chaos [BUG...] | simulation | edit | save" ;;
+esac

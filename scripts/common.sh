@@ -1,0 +1,66 @@
+# Shared by the scripts behind the Makefile. Source it; it changes to the root of the repository.
+# It must work with Bash 3.2, which macOS ships.
+# shellcheck shell=bash
+
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+
+# Checkouts must not share a target directory: Cargo would confuse their workspace crates.
+export CARGO_TARGET_DIR=$PWD/target
+# Panics still print a backtrace. The harness creates thousands of errors while brokers are down.
+export RUST_LIB_BACKTRACE=0
+# Tools that no system package provides. scripts/setup.sh installs them here.
+TOOLS=${XDG_CACHE_HOME:-$HOME/.cache}/raftmq/tools
+export PATH=$PATH:$TOOLS/bin
+
+fail() {
+    echo "error: $*" >&2
+    exit 1
+}
+
+# step NAME COMMAND...: runs the command and prints its duration.
+step() {
+    local name=$1 start=$SECONDS
+    shift
+    echo "==> $name"
+    "$@"
+    echo "<== $name: $((SECONDS - start)) s"
+}
+
+# cargo_workspace SUBCOMMAND ARGUMENT...: always selects the whole workspace. Any other selection
+# enables other features in the dependencies, so Cargo would compile them a second time.
+cargo_workspace() {
+    cargo "$1" --locked --workspace "${@:2}"
+}
+
+# Builds target/debug/raftmq and target/debug/chaos. Selecting a test gives the dependencies the
+# features that they have in `cargo test`.
+build_debug() {
+    cargo_workspace build --bins --test docs
+}
+
+# Builds the release binary, and makes the test harness start it instead of the debug binary.
+build_release() {
+    cargo build --locked --release --package raftmq
+    export RAFTMQ_BIN=$CARGO_TARGET_DIR/release/raftmq
+}
+
+# Installs the toolchains of the official clients and builds a driver for each of them.
+build_client_drivers() {
+    local directory client
+    scripts/setup.sh java go node python
+    for directory in chaos-tests/clients/*/; do
+        client=$(basename "$directory")
+        DRIVER_OUT=$CARGO_TARGET_DIR/clients/$client chaos-tests/clients/driver.sh build "$client"
+    done
+}
+
+# In-process brokers of many tests need more file descriptors than the usual soft limit.
+raise_descriptor_limit() {
+    ulimit -Sn "$(ulimit -Hn)"
+}
+
+# list_cases FILE: prints the `case` labels of a script that end in a `##` comment.
+list_cases() {
+    awk -F '\\) ## ' '/^ *[][a-z0-9-]+\) ## / { sub(/^ */, "", $1); printf "  %-18s %s\n", $1, $2 }' "$1"
+}

@@ -1,0 +1,12 @@
+#!/usr/bin/env bash
+# `make compat`: runs the official RocketMQ clients of every language against real brokers.
+
+# shellcheck source=scripts/common.sh
+source "$(dirname "$0")/common.sh"
+
+scripts/setup.sh test
+step "client drivers" build_client_drivers
+step build build_debug
+# The client scenarios share one cluster, so nextest's process per test does not suit them.
+step "client tests" cargo_workspace test --no-fail-fast --test clients --test sign_in --test spring
+echo "make compat passed in $SECONDS s"

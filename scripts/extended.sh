@@ -1,0 +1,126 @@
+#!/usr/bin/env bash
+# `make extended SHARD=name`: the slow tests, in shards of at most 15 minutes on two cores once
+# everything is built. Without an argument it lists the shards; `--names` prints only their names.
+#
+#   SEED=N   the seed of the chaos shards (default: 1)
+
+# shellcheck source=scripts/common.sh
+source "$(dirname "$0")/common.sh"
+
+# chaos_shard SUITE K/N. Release brokers need half the CPU time of debug brokers.
+chaos_shard() {
+    build_release
+    chaos-tests/run.sh suite "$1" --shard "$2" --jobs 5 --seed "${SEED:-1}"
+}
+
+# Without OLD, the drill restarts this version. A debug build has a test-only feature level, so
+# the group can still rise by one level.
+upgrade_drill() {
+    build_debug
+    local old=${OLD:-$CARGO_TARGET_DIR/debug/raftmq} level
+    level=$("$old" broker --print-config | sed -n 's/^feature_level = //p')
+    RAFTMQ_OLD=$old RAFTMQ_FEATURE_LEVEL=$level chaos-tests/run.sh drill upgrade --seed "${SEED:-1}"
+}
+
+# The feature adds some 60 crates and changes others, so it has its own target directory.
+object_store() {
+    export CARGO_TARGET_DIR=$CARGO_TARGET_DIR/object-store
+    local options=(--features raftmq/object-store --bin raftmq)
+    cargo_workspace test "${options[@]}" --lib --test docs -- backup objects
+    python3 benchmarks/object_store.py "$CARGO_TARGET_DIR/debug/raftmq"
+}
+
+check_dependencies() {
+    cargo deny check bans licenses sources
+    if cargo deny fetch db; then
+        cargo deny check advisories
+    else
+        echo "SKIPPED the vulnerability check: the advisory database cannot be fetched"
+    fi
+}
+
+run_shard() {
+    case $1 in
+    chaos-[1-3]) ## most failure drills, with our own and the official clients; needs root
+        build_client_drivers
+        chaos_shard ci "${1#chaos-}/3"
+        ;;
+    messages-[1-2]) ## every fault with every message type; needs root
+        chaos_shard messages "${1#messages-}/2"
+        ;;
+    chaos-selftest) ## the drills must catch every injected bug; needs root
+        chaos-tests/planted-bugs.sh chaos
+        ;;
+    sim-selftest) ## the simulation must catch its injected bugs
+        chaos-tests/planted-bugs.sh simulation
+        ;;
+    simulation) ## ten seeds of each directed plan, and 60 random seeds
+        simulation/run.sh plans
+        ;;
+    failover) ## leaders and followers die under the official clients
+        build_client_drivers
+        build_release
+        cargo_workspace test --test failover -- --nocapture
+        cargo_workspace test --test clients -- --ignored --nocapture
+        ;;
+    disks) ## slow and full disks, and a 10 GiB backup that needs 40 GiB of free space
+        cargo_workspace test --no-fail-fast --test disk --test slow_disks
+        cargo_workspace test --test processes -- --ignored --nocapture a_large_group
+        ;;
+    upgrade) ## a rolling downgrade and upgrade under load; OLD=path/to/raftmq names the last release
+        build_client_drivers
+        upgrade_drill
+        ;;
+    migration) ## migration from and to Apache RocketMQ
+        build_client_drivers
+        cargo_workspace test --test migrate
+        ;;
+    object-store) ## backups and tiered storage against MinIO
+        scripts/setup.sh python minio
+        object_store
+        ;;
+    fuzz) ## every decoder of external input; FUZZ_S=60 seconds each
+        fuzz/run.sh
+        ;;
+    console) ## every page and action in a browser; PARTS="pages users" selects some
+        broker/console/check.sh
+        ;;
+    dashboards) ## dashboards and alerts against a real Prometheus
+        scripts/setup.sh python prometheus
+        build_debug
+        RAFTMQ=$CARGO_TARGET_DIR/debug/raftmq grafana/check.sh
+        ;;
+    chart) ## the Helm chart and the manifests against the Kubernetes schemas
+        scripts/setup.sh python helm
+        deploy/check.sh
+        ;;
+    lint) ## licences and advisories of dependencies, shell scripts, and the GitHub workflow
+        scripts/setup.sh cargo-deny shellcheck actionlint
+        check_dependencies
+        shellcheck --external-sources .ci/run {scripts,benchmarks,chaos-tests,simulation,fuzz,broker/console}/*.sh
+        actionlint
+        ;;
+    *) fail "unknown shard \"$1\"; \`make extended\` lists the shards" ;;
+    esac
+}
+
+case ${1:-} in
+"")
+    echo "make extended SHARD=name"
+    list_cases scripts/extended.sh
+    ;;
+--names)
+    # Expands chaos-[1-3] to chaos-1, chaos-2 and chaos-3.
+    list_cases scripts/extended.sh | awk '{
+        if (split($1, name, /\[1-|\]/) == 1) print $1
+        else for (i = 1; i <= name[2]; i++) print name[1] i
+    }'
+    ;;
+*)
+    scripts/setup.sh test
+    raise_descriptor_limit
+    for shard in "$@"; do
+        (step "shard $shard" run_shard "$shard")
+    done
+    ;;
+esac

@@ -1,0 +1,202 @@
+#!/usr/bin/env bash
+# setup.sh REQUIREMENT...: installs the requirements that are missing, with apt-get, dnf or brew.
+# It prints each install command before it runs it, and is silent when nothing is missing.
+#
+#   build    a C++ compiler, libclang and RocksDB; with ROCKSDB_COMPILE=1, no system RocksDB
+#   test     `build`, Clippy, rustfmt, and the base utilities that the tests call
+#   others   see `require` below
+
+# shellcheck source=scripts/common.sh
+source "$(dirname "$0")/common.sh"
+
+# The oldest RocksDB that has the C functions we call, as major * 100 + minor.
+ROCKSDB_MIN=708
+# From this version on, Go downloads the toolchain that go.mod asks for.
+GO_MIN=121
+packages=()
+
+has() {
+    local program
+    for program in "$@"; do
+        PATH=$PATH:/usr/sbin:/sbin command -v "$program" > /dev/null || return 1
+    done
+}
+
+# Converts the first "major.minor" of the input to major * 100 + minor; 0 if there is none.
+version_number() {
+    awk 'match($0, /[0-9]+\.[0-9]+/) { split(substr($0, RSTART, RLENGTH), v, "."); exit }
+        END { print v[1] * 100 + v[2] }'
+}
+
+if [ "$(uname -s)" = Darwin ]; then
+    manager=brew
+elif has apt-get; then
+    manager=apt-get
+elif has dnf; then
+    manager=dnf
+else
+    manager=
+fi
+
+# add APT DNF [BREW]: adds the space-separated packages of this system's package manager.
+add() {
+    local names
+    case $manager in
+    apt-get) names=$1 ;;
+    dnf) names=$2 ;;
+    brew) names=${3:?"$1 is only needed by tests, which run on Linux only"} ;;
+    *) fail "found neither apt-get nor dnf; install your system's equivalent of: $1" ;;
+    esac
+    read -r -a names <<< "$names"
+    packages+=("${names[@]}")
+}
+
+run() {
+    echo "+ $*"
+    "$@"
+}
+
+install_packages() {
+    [ ${#packages[@]} -gt 0 ] || return 0
+    local root=(env)
+    if [ "$manager" != brew ] && [ "$(id -u)" -ne 0 ]; then
+        has sudo || fail "sudo is missing; run as root: $manager install ${packages[*]}"
+        root=(sudo env)
+    fi
+    case $manager in
+    apt-get)
+        run "${root[@]}" apt-get update -qq
+        run "${root[@]}" DEBIAN_FRONTEND=noninteractive \
+            apt-get install -y -qq --no-install-recommends "${packages[@]}"
+        ;;
+    dnf) run "${root[@]}" dnf install -y "${packages[@]}" ;;
+    brew)
+        has brew || fail "Homebrew is missing; install it, or set ROCKSDB_COMPILE=1 to compile RocksDB"
+        run brew install "${packages[@]}"
+        ;;
+    esac
+    packages=()
+}
+
+# from_conda PROGRAM PACKAGE: installs a tool from conda-forge. Fails if micromamba is missing.
+from_conda() {
+    has micromamba || return 1
+    run micromamba create --quiet --yes --prefix "$TOOLS/$1" --channel conda-forge "$2" || return 1
+    mkdir -p "$TOOLS/bin"
+    ln -sf "$TOOLS/$1/bin/$1" "$TOOLS/bin/$1"
+}
+
+# conda_tool PROGRAM PACKAGE: requires a tool that Debian and Fedora do not both package.
+conda_tool() {
+    has "$1" || from_conda "$1" "$2" \
+        || fail "$1 is missing; install it, or install micromamba so that this script can"
+}
+
+cargo_tool() {
+    run cargo install --quiet --locked --root "$TOOLS" --target-dir "$CARGO_TARGET_DIR/tools" "$1"
+}
+
+require_rust() {
+    local wanted
+    wanted=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+    has cargo || fail "Rust is missing; install Rust $wanted or later from https://rustup.rs"
+    [ "$(rustc --version | version_number)" -ge "$(version_number <<< "$wanted")" ] \
+        || fail "$(rustc --version) is older than Rust $wanted; run: rustup update"
+}
+
+has_libclang() {
+    local pattern
+    for pattern in "${LIBCLANG_PATH:-/usr/lib64}/libclang.so*" '/usr/lib/libclang.so*' \
+        '/usr/lib/llvm-*/lib/libclang.so'; do
+        compgen -G "$pattern" > /dev/null && return
+    done
+    return 1
+}
+
+# Prints the directory of the system's RocksDB library, if there is one.
+rocksdb_directory() {
+    local library
+    if [ "$manager" = brew ]; then
+        library=$(brew --prefix rocksdb 2> /dev/null)/lib/librocksdb.dylib
+    else
+        library=$(c++ -print-file-name=librocksdb.so 2> /dev/null)
+    fi
+    [[ $library = /* && -e $library ]] && (cd "$(dirname "$library")" && pwd -P)
+}
+
+# Records a usable system RocksDB in .cargo/local.toml, so that plain Cargo commands link it, too.
+configure_rocksdb() {
+    local directory version
+    if directory=$(rocksdb_directory); then
+        # The versioned name of the library, such as librocksdb.so.7.8 or librocksdb.10.4.2.dylib.
+        version=$(cd "$directory" && printf '%s\n' librocksdb.* | version_number)
+        if [ "$version" -ge $ROCKSDB_MIN ]; then
+            printf '# Written by scripts/setup.sh.\n[env]\nROCKSDB_LIB_DIR = "%s"\n' "$directory" \
+                > .cargo/local.toml
+            return
+        fi
+    fi
+    echo "No system RocksDB 7.8 or later was found. The first build compiles the bundled one."
+    rm -f .cargo/local.toml
+}
+
+require() {
+    case $1 in
+    build)
+        require_rust
+        if [ "$manager" = brew ]; then
+            # The Command Line Tools contain the compiler and libclang.
+            xcode-select --print-path > /dev/null || {
+                run xcode-select --install
+                fail "the Command Line Tools are being installed; run this command again afterwards"
+            }
+        else
+            has c++ make || add "g++ make" "gcc-c++ make"
+            has_libclang || add libclang-dev clang-devel
+        fi
+        if [ "${ROCKSDB_COMPILE:-}" != 1 ]; then
+            rocksdb_directory > /dev/null || add librocksdb-dev rocksdb-devel rocksdb
+            install_packages
+            configure_rocksdb
+        fi
+        ;;
+    test)
+        [ "$(uname -s)" = Linux ] || fail "the tests need Linux; on this system only \`make run\` works"
+        type -P kill > /dev/null || add procps util-linux
+        has prlimit losetup || add "util-linux mount" util-linux
+        has mkfs.ext4 || add e2fsprogs e2fsprogs
+        has git || add git git
+        require build
+        { cargo clippy --version && cargo fmt --version; } &> /dev/null \
+            || run rustup component add clippy rustfmt
+        ;;
+    java) has javac mvn || add "default-jdk-headless maven" "java-devel maven" ;;
+    node) has node npm || add "nodejs npm" "nodejs npm" ;;
+    python) python3 -c 'import ensurepip' 2> /dev/null || add "python3 python3-venv" python3 ;;
+    go)
+        has go || from_conda go go-nocgo || add golang-go golang
+        install_packages
+        [ "$(go version | version_number)" -ge $GO_MIN ] \
+            || fail "$(go version) is older than Go 1.21; put a newer Go first in PATH"
+        ;;
+    prometheus) has prometheus promtool || add prometheus prometheus ;;
+    browser)
+        { has chromedriver && /usr/bin/python3 -c 'import selenium'; } 2> /dev/null \
+            || add "chromium chromium-driver python3-selenium fonts-wqy-microhei" \
+                "chromium chromedriver python3-selenium wqy-microhei-fonts"
+        ;;
+    shellcheck) has shellcheck || add shellcheck ShellCheck ;;
+    actionlint) conda_tool actionlint actionlint ;;
+    helm) conda_tool helm kubernetes-helm ;;
+    minio) conda_tool minio minio-server ;;
+    nextest) conda_tool cargo-nextest cargo-nextest ;;
+    cargo-deny) has cargo-deny || from_conda cargo-deny cargo-deny || cargo_tool cargo-deny@0.20.2 ;;
+    cargo-fuzz) has cargo-fuzz || cargo_tool cargo-fuzz@0.13.1 ;;
+    *) fail "unknown requirement \"$1\"; see \`require\` in scripts/setup.sh" ;;
+    esac
+}
+
+for requirement in "${@:-build}"; do
+    require "$requirement"
+done
+install_packages

@@ -1,0 +1,49 @@
+#!/usr/bin/env bash
+# Builds the simulation and runs it. Traces of failed seeds go to target/sim-runs.
+#
+#   run.sh quick         part of `make test`: determinism, each directed plan, the seeds in seeds.txt
+#   run.sh plans         ten seeds of each directed plan, and 60 random seeds
+#   run.sh seeds SEEDS   such as 1..200
+#   run.sh selftest      only in the copy with injected bugs (chaos-tests/planted-bugs.sh)
+
+# shellcheck source=scripts/common.sh
+source "$(dirname "$0")/../scripts/common.sh"
+
+sim=("$CARGO_TARGET_DIR/debug/sim" --directory "$CARGO_TARGET_DIR/sim-runs")
+
+build() {
+    scripts/setup.sh test
+    cargo_workspace build --features raftmq-simulation/simulated --test seeds "$@"
+}
+
+build_optimized() {
+    build --config simulation/fast.toml
+}
+
+# run_plans SEEDS JOBS: runs every directed plan, JOBS of them at a time.
+run_plans() {
+    "${sim[@]}" plans | awk '{ print $1 }' | xargs -t -n 1 -P "$2" "${sim[@]}" run --seeds "$1" --plan
+}
+
+case ${1:-} in
+quick)
+    step "simulation build" build
+    "${sim[@]}" twice --seeds 1..3
+    run_plans 1 2
+    "${sim[@]}" run --seeds "$(awk '/^[0-9]/ { print $1 }' simulation/seeds.txt | paste -sd,)"
+    ;;
+plans)
+    build_optimized
+    run_plans 1..10 1
+    "${sim[@]}" run --seeds 1..60
+    ;;
+seeds)
+    build_optimized
+    "${sim[@]}" run --seeds "$2"
+    ;;
+selftest)
+    build_optimized
+    "${sim[@]}" selftest
+    ;;
+*) fail "usage: simulation/run.sh quick | plans | seeds SEEDS | selftest" ;;
+esac
