@@ -81,8 +81,8 @@ async fn nobody_holds_the_state_lock_for_long() {
     stop.cancel();
     upkeep.await.unwrap();
     let (topic, group) = ("lite".to_owned(), "g".to_owned());
-    propose(&node, Command::DeleteGroup(wire::DeleteGroup { name: group, in_steps: true })).await;
-    propose(&node, Command::DeleteTopic(wire::DeleteTopic { name: topic, in_steps: true })).await;
+    propose(&node, Command::DeleteGroup(wire::DeleteGroup { name: group })).await;
+    propose(&node, Command::DeleteTopic(wire::DeleteTopic { name: topic })).await;
     raft.shutdown().await;
     assert_eq!(node.state.long_write_count.load(Ordering::Relaxed), 0);
     assert_eq!(*LONG_READS.lock(), Vec::<String>::new());

@@ -101,11 +101,11 @@ fn subscribe(group_id: u32, topic_id: u32) -> Command {
 }
 
 fn delete_topic(name: &str) -> Command {
-    Command::DeleteTopic(wire::DeleteTopic { name: name.to_owned(), in_steps: true })
+    Command::DeleteTopic(wire::DeleteTopic { name: name.to_owned() })
 }
 
 fn delete_group(name: &str) -> Command {
-    Command::DeleteGroup(wire::DeleteGroup { name: name.to_owned(), in_steps: true })
+    Command::DeleteGroup(wire::DeleteGroup { name: name.to_owned() })
 }
 
 /// Compares the CPU time of the entry that deletes something, and of the next one, after `fill` has added few and many things.

@@ -52,11 +52,6 @@ pub(crate) async fn create(
     }
 }
 
-/// The feature level that a change needs: at first only the other limits could change.
-pub(crate) fn level_to_update(request: &wire::UpdateGroupRequest) -> u32 {
-    u32::from(request.backoff.is_some() || request.lite_subscriptions_max.is_some())
-}
-
 pub(crate) async fn update(
     node: &Node,
     request: wire::UpdateGroupRequest,
@@ -140,8 +135,7 @@ pub(crate) async fn delete(
     node: &Node,
     request: wire::DeleteGroupRequest,
 ) -> Result<wire::DeleteGroupResponse, Status> {
-    let delete = wire::DeleteGroup { name: request.name, in_steps: node.raft.feature_level() >= 1 };
-    define(node, &Command::DeleteGroup(delete)).await?;
+    define(node, &Command::DeleteGroup(wire::DeleteGroup { name: request.name })).await?;
     Ok(wire::DeleteGroupResponse {})
 }
 

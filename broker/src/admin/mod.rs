@@ -52,10 +52,10 @@ async fn change(node: &Node, command: &Command) -> Result<CommandReply, Status> 
 
 /// The same for one that creates, changes or deletes a topic, consumer group or user: it says that this happens now.
 async fn define(node: &Node, command: &Command) -> Result<CommandReply, Status> {
-    change(node, &node.with_times(command.clone(), wire::Times::default())).await
+    change(node, &Command::At(Box::new(command.clone()), wire::Times::default())).await
 }
 
-pub(crate) fn no_outcome(error: ProposeError) -> Status {
+fn no_outcome(error: ProposeError) -> Status {
     let text = error.to_string();
     match error {
         ProposeError::NotLeader | ProposeError::Stopped(_) => Status::unavailable(text),

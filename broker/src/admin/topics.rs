@@ -86,20 +86,9 @@ async fn forget_moved(node: &Node, name: &str) -> Result<(), Status> {
     let describe = wire::DescribeTopicRequest { name: name.clone(), this_node: false };
     let described = AdminClient::new(leader).describe_topic(in_time(TIMEOUT, describe)).await;
     if described.is_err_and(|error| error.code() == Code::NotFound) {
-        change(node, &node.topic_deletion(name)).await?;
+        change(node, &Command::DeleteTopic(wire::DeleteTopic { name })).await?;
     }
     Ok(())
-}
-
-/// The feature level that a new topic needs: at first there were no compacted ones.
-pub(crate) fn level_to_create(request: &wire::CreateTopicRequest) -> u32 {
-    u32::from(request.compacted)
-}
-
-/// The same for a change: at first only the limit of sends could change.
-pub(crate) fn level_to_update(request: &wire::UpdateTopicRequest) -> u32 {
-    let wire::UpdateTopicRequest { name, send_rate_max, .. } = request.clone();
-    u32::from(*request != wire::UpdateTopicRequest { name, send_rate_max, ..Default::default() })
 }
 
 pub(crate) async fn update(
@@ -261,7 +250,10 @@ pub(crate) async fn delete(
     request: wire::DeleteTopicRequest,
 ) -> Result<wire::DeleteTopicResponse, Status> {
     let deleted = match check_stays(node, &request.name) {
-        Ok(()) => define(node, &node.topic_deletion(request.name.clone())).await,
+        Ok(()) => {
+            let delete = wire::DeleteTopic { name: request.name.clone() };
+            define(node, &Command::DeleteTopic(delete)).await
+        }
         Err(moved) => Err(moved),
     };
     or_silent(node, &request.name, deleted).await?;

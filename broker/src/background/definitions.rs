@@ -117,11 +117,8 @@ pub(crate) async fn catch_up(node: &Node) -> Result<(), String> {
     failure
 }
 
-/// Groups with something that this one may lack. None as long as some node of this group would ignore when that changed.
+/// Groups with something that this one may lack.
 async fn unlike(node: &Node) -> Result<Vec<wire::BrokerGroup>, String> {
-    if node.raft.feature_level() == 0 {
-        return Ok(Vec::new());
-    }
     let own = node.state.read().definitions.version();
     node.other_broker_groups(wire::ListClusterRequest { unlike: Some(own), ..Default::default() })
         .await
@@ -163,7 +160,7 @@ pub(crate) async fn spread(node: &Node, kind: Kind, name: &str) -> Vec<String> {
     let definition = {
         let state = node.state.read();
         let is_shared = state.is_shared(kind, name) && (kind != Kind::User || shares_users(node));
-        if !is_shared || node.raft.feature_level() == 0 {
+        if !is_shared {
             return Vec::new();
         }
         state.definition(kind, name)
@@ -209,7 +206,6 @@ fn untold(other: &wire::BrokerGroup, why: &str) -> String {
 
 /// Takes over what is newer than what this group has, which this node leads. Of each kind all at once.
 async fn take(node: &Node, definitions: &[wire::Definition]) -> Result<(), ProposeError> {
-    node.raft.require_feature_level(1)?;
     for same_kind in definitions.chunk_by(|one, other| one.kind == other.kind) {
         let taken = join_all(same_kind.iter().map(|definition| take_one(node, definition))).await;
         taken.into_iter().collect::<Result<(), _>>()?;
@@ -224,7 +220,7 @@ async fn delete_moved(node: &Node, told: &wire::Definition) -> Result<(), Propos
     let has_moved = node.state.read().topic(&name).is_some_and(|topic| !topic.is_here());
     // Without times, the topic comes back.
     if has_moved && told.kind() == Kind::Topic && told.times.is_some() {
-        node.proposer.propose(&node.topic_deletion(name)).await?;
+        node.proposer.propose(&Command::DeleteTopic(wire::DeleteTopic { name })).await?;
     }
     Ok(())
 }
@@ -244,12 +240,8 @@ async fn take_one(node: &Node, definition: &wire::Definition) -> Result<(), Prop
     if times.deleted_ms > known.deleted_ms {
         let delete = match kind {
             Kind::User => Command::DeleteUser(wire::DeleteUser { name: name.clone() }),
-            Kind::ConsumerGroup => {
-                Command::DeleteGroup(wire::DeleteGroup { name: name.clone(), in_steps: true })
-            }
-            Kind::Topic => {
-                Command::DeleteTopic(wire::DeleteTopic { name: name.clone(), in_steps: true })
-            }
+            Kind::ConsumerGroup => Command::DeleteGroup(wire::DeleteGroup { name: name.clone() }),
+            Kind::Topic => Command::DeleteTopic(wire::DeleteTopic { name: name.clone() }),
         };
         let times = wire::Times { deleted_ms: times.deleted_ms, ..Default::default() };
         node.proposer.propose(&Command::At(Box::new(delete), times)).await?;
@@ -351,8 +343,7 @@ async fn host(node: &Node, definition: &wire::Definition) -> Result<(), ProposeE
         // It comes back, and may have got more queues and other settings meanwhile.
         let queue_count = topic.queue_count;
         let split = Command::SplitQueues(wire::SplitQueues { topic_id, queue_count });
-        let split = (node.raft.feature_level() >= 2).then_some(split);
-        for command in split.into_iter().chain(put(node, definition, true)) {
+        for command in std::iter::once(split).chain(put(node, definition, true)) {
             // One command adds a limited number of queues.
             while let CommandReply::Topic(changed) = node.proposer.propose(&command).await?
                 && changed.queue_count < queue_count
@@ -558,8 +549,7 @@ mod tests {
         let message_types = vec![wire::MessageType::Fifo.into()];
         let ordered = wire::TopicRecord { message_types, ..topic.clone() };
         let moved = wire::Drain { topic_id: 1, to_broker_group_id: 7, ..Default::default() };
-        let delete =
-            Command::DeleteTopic(wire::DeleteTopic { name: topic.name.clone(), in_steps: true });
+        let delete = Command::DeleteTopic(wire::DeleteTopic { name: topic.name.clone() });
         let deleted = wire::Times { deleted_ms: 5, ..Default::default() };
         let deleted = Command::At(Box::new(delete), deleted);
         for command in [deleted, create_topic(&ordered), Command::Drain(moved)] {

@@ -64,7 +64,7 @@ async fn create(node: &Node) -> Result<(), ProposeError> {
     // Changes that another broker group made to this user take precedence.
     let deleted_ms = node.state.read().definitions.times(Kind::User, &first.access_key).deleted_ms;
     let times = wire::Times { created_ms: deleted_ms.saturating_add(1), ..DEFAULTS };
-    match node.proposer.propose(&node.with_times(put, times)).await {
+    match node.proposer.propose(&Command::At(Box::new(put), times)).await {
         Ok(CommandReply::Done) => {
             tracing::info!(target: "audit", user = first.access_key, "created the first user");
             Ok(())

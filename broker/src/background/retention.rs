@@ -140,9 +140,7 @@ async fn decide(node: &Node, waiting: &mut Waiting) -> bool {
     node.raft.note_trouble(TROUBLE, trouble.unwrap_or_default());
     if before_log_index > node.state.read().trimmed_before {
         tracing::info!(before_log_index, "retention deletes older messages");
-        if node.raft.feature_level() >= 1 {
-            trim_queues(node, before_log_index, held_since_ms).await;
-        }
+        trim_queues(node, before_log_index, held_since_ms).await;
         trim_before(node, before_log_index, trim).await;
     }
     for _ in 0..EXPIRING_TRIMS_MAX {

@@ -34,7 +34,7 @@ const ORPHANS_INTERVAL: Duration = Duration::from_secs(86_400);
 
 /// Whether old messages go to the object store.
 pub(super) fn is_on(node: &Node) -> bool {
-    node.config.tier_to.is_some() && node.raft.feature_level() > 0
+    node.config.tier_to.is_some()
 }
 
 /// Runs until `stop`.

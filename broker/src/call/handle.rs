@@ -9,16 +9,13 @@ use std::fmt::Write;
 use raftmq_proto::raftmq::Receipt;
 use raftmq_proto::raftmq::Timer;
 
-/// The receipt handle for `receipt`, made by the broker group with this id. 0 leaves the id out: earlier versions cannot
-/// read it.
+/// The receipt handle for `receipt`, made by the broker group with this id.
 pub fn encode(receipt: &Receipt, broker_group_id: u64) -> String {
     let Receipt { group_id, topic_id, queue_id, offset, nonce } = receipt;
     let mut text = String::with_capacity(64);
     // Writing to a string does not fail.
     let _ = write!(text, "{group_id:x}-{topic_id:x}-{queue_id:x}-{offset:x}-{nonce:x}");
-    if broker_group_id != 0 {
-        let _ = write!(text, "-{broker_group_id:x}");
-    }
+    let _ = write!(text, "-{broker_group_id:x}");
     seal(text)
 }
 
@@ -27,12 +24,9 @@ pub fn decode(handle: &str) -> Option<Receipt> {
     decode_with_maker(handle).map(|(receipt, _)| receipt)
 }
 
-/// The same, with the id of the broker group that made it, or 0.
+/// The same, with the id of the broker group that made it.
 pub fn decode_with_maker(handle: &str) -> Option<(Receipt, u64)> {
-    let mut numbers = numbers(unseal(handle)?)?;
-    if numbers.len() == 5 {
-        numbers.push(0);
-    }
+    let numbers = numbers(unseal(handle)?)?;
     let [group_id, topic_id, queue_id, offset, nonce, maker] = numbers[..] else { return None };
     let receipt = Receipt {
         group_id: group_id.try_into().ok()?,

@@ -105,7 +105,7 @@ impl Call for ChangeInvisible {
         });
         match node.proposer.propose(&command).await? {
             CommandReply::Changed { nonce } => {
-                Ok(handle::encode(&wire::Receipt { nonce, ..receipt }, maker(node)))
+                Ok(handle::encode(&wire::Receipt { nonce, ..receipt }, node.raft.broker_group_id()))
             }
             CommandReply::Rejected(rejection) => Err(rejection.into()),
             other => panic!("a change of the invisible duration was answered with {other:?}"),
@@ -189,16 +189,10 @@ fn ids(node: &Node, group: &str, topic: &str) -> Result<(u32, u32), Refusal> {
     Ok((node.group_id(group)?, topic_id))
 }
 
-/// The id of this broker group, for receipt handles: once all its nodes understand it there.
-pub(super) fn maker(node: &Node) -> u64 {
-    if node.raft.feature_level() == 0 { 0 } else { node.raft.broker_group_id() }
-}
-
 /// The receipt in a handle, if it is one of this group and topic. Another broker group may have the same ids.
 fn receipt(node: &Node, ids: (u32, u32), receipt_handle: &str) -> Result<wire::Receipt, Refusal> {
     let found = handle::decode_with_maker(receipt_handle).filter(|(receipt, maker)| {
-        (receipt.group_id, receipt.topic_id) == ids
-            && [0, node.raft.broker_group_id()].contains(maker)
+        (receipt.group_id, receipt.topic_id) == ids && *maker == node.raft.broker_group_id()
     });
     found.map(|(receipt, _)| receipt).ok_or(Refusal::ForeignReceipt)
 }
@@ -213,9 +207,9 @@ mod tests {
         let (node, raft, _directory) = assemble_alone().await;
         node.until_leading().await;
         let made = wire::Receipt { group_id: 1, topic_id: 2, ..Default::default() };
-        let own = maker(&node);
+        let own = node.raft.broker_group_id();
         let foreign = Err(Refusal::ForeignReceipt);
-        for (maker, outcome) in [(own, Ok(made)), (0, Ok(made)), (own + 1, foreign)] {
+        for (maker, outcome) in [(own, Ok(made)), (own + 1, foreign)] {
             assert_eq!(receipt(&node, (1, 2), &handle::encode(&made, maker)), outcome);
         }
         raft.shutdown().await;

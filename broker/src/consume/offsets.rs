@@ -219,20 +219,13 @@ fn commit(node: &Node, group_id: u32, found: &Found, offset: u64) -> Option<Comm
     let queues = vec![wire::QueueOffset { queue_id, offset }];
     Some(match goes_back {
         true => Command::SetOffsets(wire::SetOffsets { group_id, topic_id, queues }),
-        false => forward(node, (group_id, topic_id), queues),
+        false => forward((group_id, topic_id), queues),
     })
 }
 
-/// The command that moves a group forward. An earlier version knows only resets.
-fn forward(
-    node: &Node,
-    (group_id, topic_id): (u32, u32),
-    queues: Vec<wire::QueueOffset>,
-) -> Command {
-    match node.raft.feature_level() {
-        0 => Command::SetOffsets(wire::SetOffsets { group_id, topic_id, queues }),
-        _ => Command::CommitOffsets(wire::CommitOffsets { group_id, topic_id, queues }),
-    }
+/// The command that moves a group forward.
+fn forward((group_id, topic_id): (u32, u32), queues: Vec<wire::QueueOffset>) -> Command {
+    Command::CommitOffsets(wire::CommitOffsets { group_id, topic_id, queues })
 }
 
 /// Notes how far a pull says that its group is, for [`commit_pulled`]: a log entry for each pull would cost more than the
@@ -256,7 +249,7 @@ pub(super) async fn commit_soon(
         Some((known, _)) if known >= offset => (),
         Some((_, reset_at)) => node.commits.note(ids, reset_at, queue_id, offset),
         None => {
-            let first = forward(node, ids, vec![wire::QueueOffset { queue_id, offset }]);
+            let first = forward(ids, vec![wire::QueueOffset { queue_id, offset }]);
             node.proposer.propose(&first).await?;
         }
     }
@@ -281,7 +274,7 @@ async fn commit_noted(node: &Node, ids: (u32, u32), noted: Noted) -> Result<(), 
         ahead.map(|(queue_id, offset)| wire::QueueOffset { queue_id, offset }).collect()
     });
     if !queues.is_empty() {
-        node.proposer.propose(&forward(node, ids, queues)).await?;
+        node.proposer.propose(&forward(ids, queues)).await?;
     }
     Ok(())
 }

@@ -262,8 +262,8 @@ impl Pull {
         caller: &Caller,
     ) -> Option<(Pulled, NotePull)> {
         let follows = matches!(*node.leadership.borrow(), Leadership::Remote { .. });
-        // Conditions take turns in the lanes of the leader, and an earlier version takes no notes.
-        if !follows || self.filter.needs_properties() || node.raft.feature_level() == 0 {
+        // Conditions take turns in the lanes of the leader.
+        if !follows || self.filter.needs_properties() {
             return None;
         }
         if node.read_slowly_at.lock().is_some_and(|at| at.elapsed() < LEADER_READS_FOR) {

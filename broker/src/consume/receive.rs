@@ -21,7 +21,6 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::Placed;
-use super::ack;
 use super::unreadable;
 use super::waiting_time;
 use crate::call::Call;
@@ -294,8 +293,7 @@ async fn subscribe(
         group_id: ids.0,
         topic_id: ids.1,
         subscription: Some(subscription.clone()),
-        // An earlier version would ignore it.
-        from_first: is_younger && node.raft.feature_level() >= 1,
+        from_first: is_younger,
     });
     // The first one writes a cursor for each queue.
     let queue_count = node.state.read().topics.get(&ids.1).map_or(1, |topic| topic.queues.len());
@@ -330,9 +328,6 @@ impl Taker<'_> {
         // The messages of a lite topic are one message group.
         let count = if lite && receive.one_per_message_group { 1 } else { count };
         let filter_hash = receive.filter.hash();
-        // An earlier version does not write it down.
-        let is_noted = filter_hash != 0 && node.raft.feature_level() >= 1;
-        let filter_hash = if is_noted { filter_hash } else { 0 };
         let (mut known, mut turn) = (Known::default(), None);
         let (pending, fifo, by_priority) = loop {
             if !caller.answer.has_room() {
@@ -507,7 +502,7 @@ impl Taker<'_> {
         let read = read.unwrap_or_else(|_| {
             found.iter().map(|_| Err(ReadError::Remote(READ_LATE.to_owned()))).collect()
         });
-        let maker = ack::maker(node);
+        let maker = node.raft.broker_group_id();
         let mut messages = Vec::with_capacity(found.len());
         let (mut unread, mut postponed, mut unavailable) = (Vec::new(), Vec::new(), None);
         // What a condition says of them was asked before they were chosen, on another thread.
@@ -742,7 +737,7 @@ pub(super) mod tests {
     /// Deletes topic t and recreates it with these messages.
     pub(crate) async fn make_anew(node: &Node, messages: Vec<NewMessage>) {
         let topic = "t".to_owned();
-        let delete = wire::DeleteTopic { name: topic.clone(), in_steps: true };
+        let delete = wire::DeleteTopic { name: topic.clone() };
         let create = wire::CreateTopic { name: topic, queue_count: 1, ..Default::default() };
         for command in [
             Command::DeleteTopic(delete),

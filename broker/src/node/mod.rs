@@ -58,7 +58,6 @@ use crate::state;
 use crate::state::IndexEntry;
 use crate::state::SharedState;
 use crate::state::State;
-use crate::state::command::Command;
 use crate::state::rules::Rules;
 
 /// Consumer groups without retries that RocketMQ's tools are shown: name servers keep a limited number of topics of all
@@ -209,20 +208,6 @@ impl Node {
             leader_peer_address,
             was_refused: false,
         }
-    }
-
-    /// A command that creates, changes or deletes a topic, consumer group or user, with the times of that (0: now). Without
-    /// them, as long as a node of the group would ignore them.
-    pub(crate) fn with_times(&self, command: Command, times: wire::Times) -> Command {
-        match self.raft.feature_level() {
-            0 => command,
-            _ => Command::At(Box::new(command), times),
-        }
-    }
-
-    /// The command that deletes a topic: in steps, if all nodes of the group support that.
-    pub(crate) fn topic_deletion(&self, name: String) -> Command {
-        Command::DeleteTopic(wire::DeleteTopic { name, in_steps: self.raft.feature_level() >= 1 })
     }
 
     /// The id of a topic.
@@ -404,6 +389,7 @@ mod tests {
     use crate::broker::assemble_alone;
     use crate::broker::hold_up_blocking_thread;
     use crate::broker::with_one_blocking_thread;
+    use crate::state::command::Command;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn tools_find_a_consumer_group_without_retries() {

@@ -68,7 +68,7 @@ pub(crate) struct SendMessages {
     /// Chosen by a classic client; what the topic does not have stands for one that it has. Such clients know nothing
     /// of types of topics.
     pub(crate) queue_id: Option<u32>,
-    /// Where several requests of a classic client are merged: the `queue_id` of each message. Needs feature level 1.
+    /// Where several requests of a classic client are merged: the `queue_id` of each message.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) queue_ids: Vec<u32>,
 }
@@ -117,10 +117,6 @@ impl Call for SendMessages {
         }
         for message in &self.messages {
             check_message(message, now_ms, node.config.delay_max)?;
-            // An older leader, which has no compacted topics, leaves this to the node that the client called.
-            if message.body.is_empty() && node.raft.feature_level() == 0 {
-                return Err(Fault::NoBody.into());
-            }
             if self.queue_id.is_some() {
                 names::topic(&message.topic).map_err(|error| Refusal::topic_name(&error))?;
                 continue;

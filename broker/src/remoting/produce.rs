@@ -162,12 +162,11 @@ pub(super) fn are_alike(one: &Frame, other: &Frame) -> bool {
         && Header::of(one).text("topic", "b") == Header::of(other).text("topic", "b")
 }
 
-/// Whether this request can share a call with those that are alike. Retries may become dead letters, a rate limit lets a
-/// whole call pass or none of it, and an older leader would put all messages into one queue.
+/// Whether this request can share a call with those that are alike. Retries may become dead
+/// letters, and a rate limit accepts or rejects a call as a whole.
 pub(super) fn can_merge(session: &Session, request: &Frame) -> bool {
     let (node, name) = (&session.service.node, Header::of(request).text("topic", "b"));
     !name.starts_with('%')
-        && node.raft.feature_level() >= 1
         && node.state.read().topic(name).is_some_and(|topic| topic.record.send_rate_max == 0)
 }
 

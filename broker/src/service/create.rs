@@ -176,7 +176,7 @@ pub(super) async fn group(node: &Node, name: &str) -> Result<(), Failure> {
 }
 
 async fn create(node: &Node, what: &str, name: &str, command: Command) -> Result<(), Failure> {
-    match node.proposer.propose(&node.with_times(command, DEFAULTS)).await? {
+    match node.proposer.propose(&Command::At(Box::new(command), DEFAULTS)).await? {
         // Somebody else was faster.
         CommandReply::Rejected(Rejection::Exists(_)) => (),
         CommandReply::Rejected(rejection) => return Err(rejection.into()),

@@ -238,7 +238,8 @@ async fn introduce_connected(service: &Service) {
     let arrived = node.lanes.arrived_within(ARRIVED_WITHIN);
     // The first has none: others wait for it.
     for part in std::iter::once(&arrived[..0]).chain(arrived.chunks(ARRIVED_MAX)) {
-        let arrived = part.iter().map(|receipt| handle::encode(receipt, 0)).collect();
+        let maker = node.raft.broker_group_id();
+        let arrived = part.iter().map(|receipt| handle::encode(receipt, maker)).collect();
         let all = AllIntroduced { node_id: node.config.node_id, arrived };
         // Without it the leader continues after a while.
         if service.until_answered(&own_caller(node), &all).await.is_err() {

@@ -27,9 +27,6 @@ const DELETED_MAX: usize = 10_000;
 pub(crate) const DEFAULTS: wire::Times =
     wire::Times { created_ms: 0, changed_ms: 1, deleted_ms: 0 };
 
-/// The same, of what has no record: it is from before feature level 1.
-pub(super) const FIRST: wire::Times = wire::Times { created_ms: 1, changed_ms: 1, deleted_ms: 0 };
-
 /// A kind and a name.
 pub(crate) type Key = (Kind, String);
 
@@ -76,7 +73,7 @@ impl Definitions {
         Some(oldest)
     }
 
-    pub(super) fn forget(&mut self, key: &Key) {
+    fn forget(&mut self, key: &Key) {
         if let Some(times) = self.times.remove(key) {
             self.version.hash ^= hash(key, &times);
             self.deleted.remove(&(times.deleted_ms, key.clone()));
@@ -135,14 +132,6 @@ impl State {
     }
 
     pub(super) fn load_definitions(&mut self, store: &StateStore) {
-        let topics = self.topics.values().map(|it| (Kind::Topic, it.record.name.clone()));
-        let groups = self.groups.values().map(|it| (Kind::ConsumerGroup, it.name.clone()));
-        let users = self.rules.users().map(|it| (Kind::User, it.name.clone()));
-        let shared = topics.chain(groups).chain(users);
-        let shared = Vec::from_iter(shared.filter(|(kind, name)| self.is_shared(*kind, name)));
-        for key in shared {
-            self.definitions.put(key, FIRST);
-        }
         super::scan(store, table::DEFINITION, |key, value| {
             if let Ok(kind) = Kind::try_from(i32::from(key[1])) {
                 let name = String::from_utf8_lossy(&key[2..]).into_owned();

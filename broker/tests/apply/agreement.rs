@@ -117,12 +117,12 @@ pub fn commands() -> impl Strategy<Value = Command> {
         1 => (1..4u32, prop::collection::vec(queue_id(), 1..3)).prop_map(|(topic_id, queue_ids)| {
             Command::ExpireLiteTopics(wire::ExpireLiteTopics { topic_id, queue_ids })
         }),
-        1 => name().prop_map(|name| Command::DeleteTopic(wire::DeleteTopic { name, in_steps: false })),
+        1 => name().prop_map(|name| Command::DeleteTopic(wire::DeleteTopic { name })),
         2 => (name(), any::<bool>()).prop_map(|(name, fifo)| match fifo {
             true => simple::fifo_group(&name, 2),
             false => simple::group(&name, 2),
         }),
-        1 => name().prop_map(|name| Command::DeleteGroup(wire::DeleteGroup { name, in_steps: false })),
+        1 => name().prop_map(|name| Command::DeleteGroup(wire::DeleteGroup { name })),
         4 => receipt().prop_map(|r| Command::Ack(wire::Ack { receipt: Some(r) })),
         2 => (receipt(), 0..50u64).prop_map(|(r, time)| {
             Command::ChangeInvisible(wire::ChangeInvisible {
@@ -154,15 +154,17 @@ pub fn commands() -> impl Strategy<Value = Command> {
         1 => (name(), 0..20u64).prop_map(|(name, replaces)| simple::user(&name, replaces)),
         1 => name().prop_map(|name| Command::DeleteUser(wire::DeleteUser { name })),
         // As other broker groups tell it.
-        3 => (name(), 0..5, prop::array::uniform3(0..4u64)).prop_map(|(name, kind, times_ms)| {
+        3 => (name(), 0..5, prop::array::uniform3(0..4usize)).prop_map(|(name, kind, picks)| {
             let command = match kind {
                 0 => simple::topic(&name, 2),
-                1 => Command::DeleteTopic(wire::DeleteTopic { name, in_steps: true }),
+                1 => Command::DeleteTopic(wire::DeleteTopic { name }),
                 2 => simple::group(&name, 3),
-                3 => Command::DeleteGroup(wire::DeleteGroup { name, in_steps: true }),
+                3 => Command::DeleteGroup(wire::DeleteGroup { name }),
                 _ => simple::user(&name, 0),
             };
-            let [created_ms, changed_ms, deleted_ms] = times_ms;
+            // The choices are now, a time before all entries, and two times between entries.
+            let times_ms: [u64; 4] = [0, 1, 1_000_100, 1_000_300];
+            let [created_ms, changed_ms, deleted_ms] = picks.map(|pick: usize| times_ms[pick]);
             let times = wire::Times { created_ms, changed_ms, deleted_ms };
             Command::At(Box::new(command), times)
         }),

@@ -130,7 +130,7 @@ fn a_handle_made_up_by_a_client_recalls_nothing() {
 fn nothing_is_left_of_a_deleted_topic() {
     let mut replica = with(commands::group("g", 3));
     setup::one(&mut replica, 2, send(&["a1", "b-"]));
-    let delete = Command::DeleteTopic(wire::DeleteTopic { name: "t".to_owned(), in_steps: true });
+    let delete = Command::DeleteTopic(wire::DeleteTopic { name: "t".to_owned() });
     setup::one(&mut replica, 3, delete);
     carry_all(&mut replica, 4);
     assert!(replica.keys(NEWEST).is_empty());

@@ -205,13 +205,8 @@ fn a_deleted_group_takes_its_retries_along() {
     let mut replica = setup::with(commands::group("g", 3));
     let retries = names::retry_topic("g");
     setup::one(&mut replica, 2, commands::topic(&retries, 1));
-    setup::one(
-        &mut replica,
-        3,
-        Command::DeleteGroup(wire::DeleteGroup { name: "g".into(), in_steps: true }),
-    );
-    let delete =
-        |name: &str| Command::DeleteTopic(wire::DeleteTopic { name: name.into(), in_steps: true });
+    setup::one(&mut replica, 3, Command::DeleteGroup(wire::DeleteGroup { name: "g".into() }));
+    let delete = |name: &str| Command::DeleteTopic(wire::DeleteTopic { name: name.into() });
     let gone = setup::one(&mut replica, 4, delete(&retries));
     assert_eq!(gone, CommandReply::Rejected(Rejection::TopicNotFound));
     assert_eq!(setup::one(&mut replica, 5, delete("t")), CommandReply::Done);

@@ -44,21 +44,22 @@ fn the_newer_change_counts() {
 }
 
 #[test]
-fn what_is_from_before_feature_level_1_is_older_than_all_changes() {
+fn a_command_without_times_takes_effect_at_the_time_of_its_entry() {
     for restarts in [false, true] {
-        let mut replica = setup::with(commands::group("g", 3));
+        let mut replica = Replica::new();
+        assert_eq!(attempts_after(&mut replica, 100, commands::group("g", 3)), Some(3));
         if restarts {
             replica.reload();
         }
-        assert_eq!(attempts_after(&mut replica, 200, at(update(4), 0, 90, 0)), Some(4));
+        assert_eq!(attempts_after(&mut replica, 200, at(update(4), 0, 90, 0)), Some(3));
+        assert_eq!(attempts_after(&mut replica, 201, at(update(5), 0, 110, 0)), Some(5));
     }
 }
 
 #[test]
 fn what_is_deleted_comes_back_only_if_it_was_created_since() {
     let mut replica = Replica::new();
-    let delete =
-        || Command::DeleteGroup(wire::DeleteGroup { name: "g".to_owned(), in_steps: true });
+    let delete = || Command::DeleteGroup(wire::DeleteGroup { name: "g".to_owned() });
     let create = |at_ms| at(commands::group("g", 3), at_ms, at_ms, 0);
     assert_eq!(attempts_after(&mut replica, 100, at(delete(), 0, 0, 60)), None);
     assert_eq!(attempts_after(&mut replica, 101, create(50)), None);

@@ -232,7 +232,7 @@ fn a_trim_of_some_queues_leaves_others_and_what_is_held() {
 fn what_was_in_a_deleted_topic_holds_nothing() {
     let (mut replica, next) = replica();
     setup::one(&mut replica, 5, commands::redrive(DEAD, &[0]));
-    let delete = wire::DeleteTopic { name: "t".to_owned(), in_steps: true };
+    let delete = wire::DeleteTopic { name: "t".to_owned() };
     replica.apply(6, &[Command::DeleteTopic(delete), commands::trim(next)]);
     assert_eq!((trimmed_before(&replica), needed_from(&replica)), (next, next));
 }
@@ -405,8 +405,7 @@ fn deleted_consumer_groups_do_not_slow_later_entries() {
     const GROUPS: u32 = 20;
     let mut replica = Replica::new();
     replica.apply(1, &Vec::from_iter((0..TOPICS).map(|it| commands::topic(&format!("t{it}"), 1))));
-    let delete_topic =
-        |name: &str| Command::DeleteTopic(wire::DeleteTopic { name: name.into(), in_steps: true });
+    let delete_topic = |name: &str| Command::DeleteTopic(wire::DeleteTopic { name: name.into() });
     let time_taken = |replica: &mut Replica| {
         let begin = Instant::now();
         for number in 0..30 {
@@ -429,11 +428,7 @@ fn deleted_consumer_groups_do_not_slow_later_entries() {
     }
     for group_id in 1..=GROUPS {
         let name = format!("g{group_id}");
-        setup::one(
-            &mut replica,
-            4,
-            Command::DeleteGroup(wire::DeleteGroup { name, in_steps: true }),
-        );
+        setup::one(&mut replica, 4, Command::DeleteGroup(wire::DeleteGroup { name }));
     }
     let enough = 3 * before + Duration::from_millis(50);
     // Other work may disturb some of them.

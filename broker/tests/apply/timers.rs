@@ -216,7 +216,7 @@ fn a_deleted_topic_takes_its_delayed_messages_with_it() {
     let mut replica = replica();
     let timer = delay(&mut replica, 10, "a", 100);
     delay(&mut replica, 10, "b", 200);
-    let delete = Command::DeleteTopic(wire::DeleteTopic { name: "t".to_owned(), in_steps: true });
+    let delete = Command::DeleteTopic(wire::DeleteTopic { name: "t".to_owned() });
     let replies = replica.apply(100, &[delete, commands::topic("t", 1), commands::fire(100)]);
     assert_eq!(setup::fired(replies[2].clone()).late_ms.len(), 0);
     assert!(setup::readable(&replica, 2).is_empty(), "the new one of that name is another");

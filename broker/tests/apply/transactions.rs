@@ -205,7 +205,7 @@ fn a_carried_half_message_is_checked_and_committed_where_it_is_now() {
 #[test]
 fn a_half_message_of_a_deleted_topic_is_gone() {
     let mut replica = replica();
-    let delete = Command::DeleteTopic(wire::DeleteTopic { name: "t".to_owned(), in_steps: true });
+    let delete = Command::DeleteTopic(wire::DeleteTopic { name: "t".to_owned() });
     let replies = replica.apply(1_000, &[delete, commands::fire(1_000)]);
     assert_eq!(setup::fired(replies[1].clone()), Fired::default());
     assert_eq!(pending(&replica), 0);

@@ -21,7 +21,6 @@ use raftmq_proto::route::BROKER_GROUP_HEADER;
 use raftmq_proto::route::MISSING_HEADER;
 use raftmq_proto::signature::Signed;
 use raftmq_raft_store::Leadership;
-use raftmq_raft_store::ProposeError;
 use tonic::Code;
 use tonic::ConnectError;
 use tonic::Request;
@@ -29,7 +28,6 @@ use tonic::Response;
 use tonic::Status;
 
 pub(crate) use self::table::operator_calls;
-use crate::admin::no_outcome;
 use crate::background::definitions;
 use crate::call::Access;
 use crate::call::Refusal;
@@ -92,7 +90,6 @@ struct Row<R, A> {
     name: &'static str,
     subject: fn(&R) -> Subject<'_>,
     at: At,
-    feature_level: u32,
     /// Makes the same call at another node.
     relay: fn(Other, Request<R>) -> BoxFuture<'static, Answer<A>>,
     carry_out: CarryOut<R, A>,
@@ -107,7 +104,6 @@ impl<R, A> Row<R, A> {
             name,
             subject: |_| Subject::default(),
             at: At::Anywhere,
-            feature_level: 0,
             relay: |_, _| unreachable!("every node carries it out itself"),
             carry_out,
             tells: None,
@@ -196,7 +192,7 @@ impl OperatorService {
                 return Err(Status::unavailable(text));
             }
             _ if is_foreign => {
-                let leader = self.leader_of(&named, row.feature_level).await?;
+                let leader = self.leader_of(&named).await?;
                 let answer = relayed(row.name, (row.relay)(leader, request).await);
                 return answer.map_err(|error| of_broker_group(&named, error));
             }
@@ -204,8 +200,6 @@ impl OperatorService {
             At::Member(node_id) => self.elsewhere(node_id)?,
             At::Leader | At::ConfirmedLeader | At::HereIf(false) => self.leader_elsewhere().await?,
         };
-        // Before it is passed on: an older leader would ignore the fields that it does not know.
-        node.raft.require_feature_level(row.feature_level).map_err(no_outcome)?;
         if let Some(other) = other {
             return relayed(row.name, (row.relay)(other, request).await);
         }
@@ -222,15 +216,11 @@ impl OperatorService {
         Ok(response)
     }
 
-    /// The leader of another broker group, which needs this feature level.
-    async fn leader_of(&self, name: &str, needed: u32) -> Result<Other, Status> {
+    /// The leader of another broker group.
+    async fn leader_of(&self, name: &str) -> Result<Other, Status> {
         let others = self.node.other_broker_groups(Default::default()).await;
         let others = others.map_err(Status::failed_precondition)?;
         let broker_group = others.iter().find(|it| it.name == name);
-        // An earlier version would ignore the fields that it does not know.
-        if needed > 0 && broker_group.is_some_and(|it| it.definitions.is_none()) {
-            return Err(no_outcome(ProposeError::NotYet { needed, level: 0 }));
-        }
         let leader = broker_group.and_then(|it| self.node.to_leader(it)).ok_or_else(|| {
             Status::unavailable(format!("no name server knows the leader of broker group {name}"))
         })?;

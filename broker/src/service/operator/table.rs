@@ -16,15 +16,15 @@ use crate::state::definitions::Kind;
 /// Hands the table to the macro `$each`.
 ///
 /// A row has the method of `admin.proto`, its request and its answer; then the function of `admin` that carries it out,
-/// and where ([`At`]). `about` names the fields with its topic and consumer group, for access control; `needs` the function
-/// that tells its feature level; `tells` what other broker groups are told of afterwards.
+/// and where ([`At`]). `about` names the fields with its topic and consumer group, for access control;
+/// `tells` what other broker groups are told of afterwards.
 macro_rules! operator_calls {
     ($each:ident) => {
         $each! {
             create_topic(CreateTopicRequest) -> Topic
-                { topics::create, Leader, about topic(name), needs level_to_create, tells Topic(name) }
+                { topics::create, Leader, about topic(name), tells Topic(name) }
             update_topic(UpdateTopicRequest) -> Topic
-                { topics::update, Leader, about topic(name), needs level_to_update, tells Topic(name) }
+                { topics::update, Leader, about topic(name), tells Topic(name) }
             delete_topic(DeleteTopicRequest) -> DeleteTopicResponse
                 { topics::delete, Leader, about topic(name), tells Topic(name) }
             list_topics(ListTopicsRequest) -> ListTopicsResponse { topics::list, HereIf(this_node) }
@@ -36,7 +36,7 @@ macro_rules! operator_calls {
             create_group(CreateGroupRequest) -> ConsumerGroup
                 { groups::create, Leader, about group(name), tells ConsumerGroup(name) }
             update_group(UpdateGroupRequest) -> ConsumerGroup
-                { groups::update, Leader, about group(name), needs level_to_update, tells ConsumerGroup(name) }
+                { groups::update, Leader, about group(name), tells ConsumerGroup(name) }
             delete_group(DeleteGroupRequest) -> DeleteGroupResponse
                 { groups::delete, Leader, about group(name), tells ConsumerGroup(name) }
             list_groups(ListGroupsRequest) -> ListGroupsResponse { groups::list, HereIf(this_node) }
@@ -93,7 +93,7 @@ macro_rules! methods {
     (
         $($call:ident($request:ident) -> $answer:ident {
             $file:ident::$function:ident, $at:ident $(($which:ident))?
-            $(, about $about:ident($($field:ident),+))? $(, needs $level:ident)? $(, tells $kind:ident($name:ident))?
+            $(, about $about:ident($($field:ident),+))? $(, tells $kind:ident($name:ident))?
         })*
         [$($read:ident($of:ident) -> $stream:ident($part:ident) { $in_file:ident::$reader:ident })*]
     ) => {
@@ -102,7 +102,6 @@ macro_rules! methods {
                 let row = Row::<wire::$request, wire::$answer> {
                     $(subject: |asked| Subject::$about($(&asked.$field),+),)?
                     at: At::$at $((request.get_ref().$which))?,
-                    $(feature_level: admin::$file::$level(request.get_ref()),)?
                     relay: |mut other, request| Box::pin(async move { other.$call(request).await }),
                     $(tells: Some((Kind::$kind, request.get_ref().$name.clone())),)?
                     ..Row::new(stringify!($call), |node, asked| Box::pin(admin::$file::$function(node, asked)))

@@ -13,7 +13,6 @@ use super::Step;
 use super::keys;
 use super::table;
 use crate::state::command::Command;
-use crate::state::definitions::FIRST;
 use crate::state::definitions::Key;
 use crate::state::definitions::Kind;
 use crate::state::definitions::newest_ms;
@@ -25,16 +24,17 @@ enum Change {
 }
 
 impl Step<'_> {
-    /// Carries out a command, and notes when what it changes was changed, if it says so.
+    /// Applies a command and records when it changed a shared definition. A command without times
+    /// takes effect at the time of its entry.
     pub(super) fn carry_out_at(&mut self, state: &mut State, command: Command) -> Outcome {
         let (command, given) = match command {
-            Command::At(command, given) => (*command, Some(given)),
-            command => (command, None),
+            Command::At(command, given) => (*command, given),
+            command => (command, wire::Times::default()),
         };
         let Some((key, change)) = changed(&command) else {
             return self.carry_out(state, command);
         };
-        let is_from_here = given.is_none_or(|given| given == wire::Times::default());
+        let is_from_here = given == wire::Times::default();
         if !is_shared(state, &key, &command) {
             // Other groups have no part in it.
             return match is_from_here {
@@ -42,7 +42,6 @@ impl Step<'_> {
                 false => Ok(CommandReply::Done),
             };
         }
-        let Some(given) = given else { return self.carry_out_untimed(state, key, command) };
         let known = state.definitions.times(key.0, &key.1);
         let is_here = state.has(key.0, &key.1);
         let now_ms = self.time_ms.max(newest_ms(&known).saturating_add(1));
@@ -76,19 +75,6 @@ impl Step<'_> {
         // Until it has all queues it differs from that of the other group, so that a new leader adds the rest.
         if !matches!(&reply, CommandReply::Topic(topic) if topic.queue_count < queue_count) {
             self.put_times(state, key, times);
-        }
-        Ok(reply)
-    }
-
-    /// Carries out a command of a group with feature level 0, of which no node notes times. In memory they are as after a
-    /// restart.
-    fn carry_out_untimed(&mut self, state: &mut State, key: Key, command: Command) -> Outcome {
-        let reply = self.carry_out(state, command)?;
-        if self.get(&keys::definition_key(&key)).is_none() {
-            state.definitions.forget(&key);
-            if state.has(key.0, &key.1) {
-                state.definitions.put(key, FIRST);
-            }
         }
         Ok(reply)
     }

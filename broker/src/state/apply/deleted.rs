@@ -6,7 +6,6 @@
 use super::State;
 use super::Step;
 use super::keys;
-use super::retention::DELETED_SINGLY_MAX;
 use super::table;
 use crate::state::Consumption;
 
@@ -16,7 +15,7 @@ const KEYS_MIN: usize = 5;
 /// A consumption with more keys is deleted with one range in each table. Not smaller ones, of which there may be thousands:
 /// every range tombstone slows later reads of the tables.
 const KEYS_DELETED_SINGLY_MAX: usize = 2000;
-/// The tables whose keys begin with the ids of a group and a topic. The state hash depends on their order.
+/// The tables whose keys begin with the ids of a group and a topic.
 const CONSUMPTION_TABLES: [u8; 6] = [
     table::PROGRESS,
     table::INFLIGHT,
@@ -32,29 +31,13 @@ impl Step<'_> {
         let mut count = 0;
         while count < KEYS_REMOVED_MAX {
             let Some((ids, consumption)) = state.consumptions.take_deleted() else { return };
-            count += self.delete_keys_of(ids, &consumption, KEYS_DELETED_SINGLY_MAX).max(KEYS_MIN);
+            count += self.delete_keys_of(ids, &consumption).max(KEYS_MIN);
             state.gone.push(Box::new(consumption));
         }
     }
 
-    /// Removes a consumption at once, with the state hash of versions that do not delete in steps.
-    pub(super) fn remove_consumption(&mut self, state: &mut State, ids: (u32, u32)) {
-        let Some(consumption) = state.consumptions.remove(ids) else { return };
-        for table in CONSUMPTION_TABLES {
-            let prefix = keys::key(table, &[ids.0, ids.1]);
-            self.batch.delete_range_of(&prefix, &keys::end_of(&prefix), &[]);
-        }
-        self.delete_keys_of(ids, &consumption, DELETED_SINGLY_MAX);
-        state.gone.push(Box::new(consumption));
-    }
-
     /// Deletes a consumption from the tables without changing the state hash. Returns how many keys it looked at.
-    fn delete_keys_of(
-        &mut self,
-        ids: (u32, u32),
-        consumption: &Consumption,
-        singly_max: usize,
-    ) -> usize {
+    fn delete_keys_of(&mut self, ids: (u32, u32), consumption: &Consumption) -> usize {
         let prefix = |table| keys::key(table, &[ids.0, ids.1]);
         let of_queue = |table, queue_id| keys::key(table, &[ids.0, ids.1, queue_id]);
         let queues = || consumption.each_from(0);
@@ -71,15 +54,15 @@ impl Step<'_> {
         // Cursors first: very many of them end the search.
         let all = cursors.chain(inflight).chain(lite).chain(locks);
         let mut found = vec![prefix(table::SUBSCRIPTIONS)];
-        found.extend(all.take(singly_max));
-        if found.len() <= singly_max && queues().any(|(_, it)| it.behind_count > 0) {
+        found.extend(all.take(KEYS_DELETED_SINGLY_MAX));
+        if found.len() <= KEYS_DELETED_SINGLY_MAX && queues().any(|(_, it)| it.behind_count > 0) {
             let behind = prefix(table::BEHIND);
             self.scan(&behind, &keys::end_of(&behind), |key| {
                 found.push(key.to_vec());
-                found.len() <= singly_max
+                found.len() <= KEYS_DELETED_SINGLY_MAX
             });
         }
-        if found.len() <= singly_max {
+        if found.len() <= KEYS_DELETED_SINGLY_MAX {
             found.iter().for_each(|key| self.batch.delete_unhashed(key));
         } else {
             for from in CONSUMPTION_TABLES.map(prefix) {

@@ -78,17 +78,11 @@ impl Step<'_> {
         let id = state.group_ids.remove(&command.name).ok_or(Rejection::GroupNotFound)?;
         state.groups.remove(&id);
         self.batch.delete(&keys::key(table::GROUP, &[id]));
-        if command.in_steps {
-            state.consumptions.delete_of_group(id);
-        } else {
-            for ids in Vec::from_iter(state.consumptions.ids_of_group(id)) {
-                self.remove_consumption(state, ids);
-            }
-        }
+        state.consumptions.delete_of_group(id);
         // Messages that members of classic clients gave back: nobody else reads them.
         let name = names::retry_topic(&command.name);
         if state.topic_ids.contains_key(&name) {
-            self.delete_topic(state, &wire::DeleteTopic { name, in_steps: command.in_steps })?;
+            self.delete_topic(state, &wire::DeleteTopic { name })?;
         }
         self.note_metadata(state);
         Ok(CommandReply::Done)

@@ -206,13 +206,7 @@ impl Step<'_> {
             0 => state.gone.push(Box::new(topic)),
             _ => state.deleted_parents.push((topic, 0)),
         }
-        if command.in_steps {
-            state.consumptions.delete_of_topic(id);
-        } else {
-            for ids in Vec::from_iter(state.consumptions.ids_of_topic(id)) {
-                self.remove_consumption(state, ids);
-            }
-        }
+        state.consumptions.delete_of_topic(id);
         self.note_metadata(state);
         Ok(CommandReply::Done)
     }

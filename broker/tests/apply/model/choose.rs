@@ -474,11 +474,8 @@ fn update(_: &Model, _: &Model, dice: &mut Dice) -> Option<Command> {
 fn delete(start: &Model, _: &Model, dice: &mut Dice) -> Option<Command> {
     if dice.chance(50) {
         let names: Vec<String> = start.groups.values().map(|group| group.name.clone()).collect();
-        return Some(Command::DeleteGroup(wire::DeleteGroup {
-            name: dice.pick(&names)?,
-            in_steps: true,
-        }));
+        return Some(Command::DeleteGroup(wire::DeleteGroup { name: dice.pick(&names)? }));
     }
     let names: Vec<String> = start.topics.values().map(|it| it.record.name.clone()).collect();
-    Some(Command::DeleteTopic(wire::DeleteTopic { name: dice.pick(&names)?, in_steps: true }))
+    Some(Command::DeleteTopic(wire::DeleteTopic { name: dice.pick(&names)? }))
 }
