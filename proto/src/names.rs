@@ -175,8 +175,7 @@ pub fn consumer_group(name: &str) -> Result<(), NameError> {
     Ok(())
 }
 
-/// Checks the name of a consumer group that is to be created. Older versions created some with the names of topics that hold
-/// retries or dead letters, and these can still be used.
+/// Checks the name of a consumer group that is to be created.
 ///
 /// # Errors
 /// As [`consumer_group`], and [`NameError::System`] for names that begin like those of such topics.

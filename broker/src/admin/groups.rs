@@ -71,18 +71,13 @@ pub(crate) async fn update(
     }
     // An empty one stands for the default.
     check_backoff(backoff.as_ref().filter(|it| **it != wire::Backoff::default()))?;
-    let mut update = wire::UpdateGroup {
+    let update = wire::UpdateGroup {
         name,
         receive_rate_max,
         max_attempts,
         backoff,
         lite_subscriptions_max: lite_subscriptions_max.map(lite_subscriptions).transpose()?,
     };
-    if update == (wire::UpdateGroup { name: update.name.clone(), ..Default::default() }) {
-        // In the log, a change of nothing lifts the limit.
-        let state = node.state.read();
-        update.receive_rate_max = state.group(&update.name).map(|group| group.receive_rate_max);
-    }
     match define(node, &Command::UpdateGroup(update)).await? {
         CommandReply::Group(group) => Ok(to_wire(&group)),
         other => panic!("updating a group was answered with {other:?}"),

@@ -103,7 +103,7 @@ async fn update_here(
     node: &Node,
     request: wire::UpdateTopicRequest,
 ) -> Result<wire::Topic, Status> {
-    let mut update = wire::UpdateTopic {
+    let update = wire::UpdateTopic {
         name: request.name,
         send_rate_max: request.send_rate_max,
         queue_count: request.queue_count,
@@ -126,10 +126,6 @@ async fn update_here(
         if route::is_ordered(&topic.message_types, topic.compacted) {
             split_queues(node, &topic, count).await?;
         }
-    }
-    if update == (wire::UpdateTopic { name: update.name.clone(), ..Default::default() }) {
-        // In the log, a change of nothing lifts the limit.
-        update.send_rate_max = Some(topic.send_rate_max);
     }
     let command = Command::UpdateTopic(update);
     loop {

@@ -59,7 +59,6 @@ pub(crate) struct GetOffset {
     pub(crate) group: String,
     pub(crate) queue_id: i64,
     /// Wherever the group begins, it reads a topic that came after it from the beginning: it never missed that one.
-    #[serde(default)]
     pub(crate) whole_if_younger: bool,
 }
 
@@ -149,7 +148,6 @@ pub(crate) struct CommitOffset {
     pub(crate) queue_id: i64,
     pub(crate) offset: i64,
     /// The caller is a classic client that is a member of the group or was one, and so is no tool.
-    #[serde(default)]
     pub(crate) has_joined: bool,
 }
 

@@ -65,7 +65,6 @@ pub(crate) struct Pull {
     pub(crate) commit: Option<u64>,
     /// Log index that the node had applied when the consumer said so. A pull is repeated at the next leader, and must not
     /// undo a reset that came meanwhile.
-    #[serde(default)]
     pub(crate) commit_at: Option<u64>,
 }
 

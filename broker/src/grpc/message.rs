@@ -140,7 +140,7 @@ pub(super) fn past_ms(time: Timestamp) -> u64 {
     seconds.saturating_mul(1000).saturating_add(nanos / 1_000_000)
 }
 
-/// At most the latest time that clients can read: older versions stored whatever a producer sent.
+/// Limits the time to the latest one that clients can parse.
 fn timestamp(time_ms: u64) -> Timestamp {
     let time_ms = time_ms.min(TIME_MS_MAX);
     let nanos = (time_ms % 1000 * 1_000_000) as i32;

@@ -56,7 +56,7 @@ impl Disk {
 
     /// What is free above the reserve; negative in the reserve.
     pub(crate) fn spare_bytes(&self) -> i64 {
-        // An older node, or one that cannot tell.
+        // The node could not read the size of its disk.
         if self.total_bytes == 0 {
             return i64::MAX;
         }

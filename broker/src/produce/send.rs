@@ -83,7 +83,6 @@ pub(crate) struct Stored {
     /// Takes a delayed message back. Empty for any other.
     pub(crate) recall_handle: String,
     /// The id that it was stored with, where its own one belongs to an earlier message. Empty for any other.
-    #[serde(default)]
     pub(crate) new_id: String,
 }
 

@@ -310,8 +310,7 @@ impl Call for Introduce {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct AllIntroduced {
     node_id: u64,
-    /// Receipt handles of deliveries that went to them lately. Earlier versions do not say.
-    #[serde(default)]
+    /// Receipt handles of deliveries that went to them lately.
     arrived: Vec<String>,
 }
 

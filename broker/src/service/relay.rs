@@ -18,7 +18,6 @@ use tokio::sync::Semaphore;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::Code;
 use tonic::Request;
 use tonic::Response;
 use tonic::Status;
@@ -94,14 +93,9 @@ pub(super) async fn ask<C: Call>(
     let encoded = Bytes::from(encode(call)?);
     if call.shares_stream() && encoded.len() <= STREAMED_BYTES_MAX {
         let stream = node.call_stream(peer_address).ok_or_else(no_address)?;
-        let answer = stream.call(relayed::<C>(caller, encoded.clone()));
-        match tokio::time::timeout_at(caller.deadline, answer).await {
-            Ok(Ok(answer)) => return outcome::<C>(&answer.part),
-            // A leader of an older version has no such stream.
-            Ok(Err(status)) if status.code() == Code::Unimplemented => (),
-            Ok(Err(status)) => return Err(status),
-            Err(_) => return Err(too_late()),
-        }
+        let answer = stream.call(relayed::<C>(caller, encoded));
+        let answer = tokio::time::timeout_at(caller.deadline, answer).await;
+        return outcome::<C>(&answer.map_err(|_| too_late())??.part);
     }
     Box::pin(ask_at::<C>(node.peer(peer_address).ok_or_else(no_address)?, caller, encoded)).await
 }
@@ -452,6 +446,7 @@ mod tests {
     use raftmq_listener::Listener;
     use raftmq_proto::raftmq::Message;
     use raftmq_proto::raftmq::relay_server::RelayServer;
+    use tonic::Code;
     use tonic::transport::Server;
 
     use super::*;
@@ -542,14 +537,6 @@ mod tests {
             }
             assert!(!Arc::ptr_eq(&before, &node.call_stream(&leader).unwrap()));
         }
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_leader_without_streams_of_calls_is_asked_for_each() {
-        let (node, _raft, _directory) = assemble_alone().await;
-        let leader = serve(Large).await;
-        let status = ask(&node, &leader, &Caller::for_test(&node), &ack("t")).await.unwrap_err();
-        assert_eq!(status.code(), Code::InvalidArgument, "what `Large::call` answers: {status}");
     }
 
     /// Nothing begins with this byte.

@@ -687,15 +687,12 @@ impl Consumptions {
     /// Limits a trim of a queue that is to reach `offset`. Returns the offset that it may reach at once, and how many
     /// deliveries it removes: at most `count`, or one of each group. Where more than [`BEHIND_TRIMMED_MAX`] messages
     /// are held behind others, it goes at most that many offsets beyond the first delivery.
-    ///
-    /// `among_all`: also groups that lose nothing get a share of `count`. That is slower, but what `Trim` does on all versions.
     pub(crate) fn reach(
         &self,
         topic_id: u32,
         queue_id: u32,
         offset: u64,
         count: usize,
-        among_all: bool,
     ) -> (u64, usize) {
         let of_queue = || self.of_topic(topic_id).filter_map(move |(_, it)| it.progress(queue_id));
         let stuck = of_queue().filter(|it| it.behind_count > BEHIND_TRIMMED_MAX);
@@ -707,7 +704,7 @@ impl Consumptions {
         if all <= count {
             return (offset, all);
         }
-        let loses = |it: &&Progress| among_all || it.inflight.range(..offset).next().is_some();
+        let loses = |it: &&Progress| it.inflight.range(..offset).next().is_some();
         let share = (count / of_queue().filter(loses).count()).max(1);
         let first_left = of_queue().filter_map(|it| it.inflight.range(..offset).nth(share));
         let reach = first_left.map(|(offset, _)| *offset).fold(offset, u64::min);
@@ -921,7 +918,7 @@ mod tests {
         let mut all = Consumptions::default();
         (1..=500).for_each(|group_id| _ = all.get_or_insert((group_id, 1)).queue(0));
         (0..2000).for_each(|offset| all.insert_delivery((1, 1), 0, offset, delivery(1, 0)));
-        assert_eq!(all.reach(1, 0, 2000, 500, false), (500, 500));
+        assert_eq!(all.reach(1, 0, 2000, 500), (500, 500));
     }
 
     #[test]

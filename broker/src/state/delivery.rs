@@ -50,9 +50,6 @@ pub(crate) struct Out {
     pub(crate) attempt_hash: u64,
     pub(crate) changed_from: u64,
     pub(crate) filter_hash: u64,
-    /// It was abandoned before its client asked for a time. No rule asks for this, but version 0.1.0 writes it to the
-    /// tables, whose hashes replicas compare.
-    pub(crate) was_abandoned: bool,
 }
 
 /// A checkout under way, with what it gives to each message.
@@ -91,7 +88,6 @@ impl<'a> Handover<'a> {
             attempt_hash: self.command.attempt_hash,
             changed_from: 0,
             filter_hash: self.command.filter_hash,
-            was_abandoned: false,
         }
     }
 
@@ -233,7 +229,6 @@ impl Delivery {
             // The answer with the message arrived.
             attempt_hash: 0,
             changed_from,
-            was_abandoned: out.was_abandoned || matches!(out.state, OutState::Abandoned(_)),
             ..*out
         })
     }
@@ -272,7 +267,7 @@ impl Delivery {
             attempt_hash: out.attempt_hash,
             changed_from: out.changed_from,
             suspended: out.state == OutState::Suspended,
-            abandoned: out.was_abandoned || matches!(out.state, OutState::Abandoned(_)),
+            abandoned: matches!(out.state, OutState::Abandoned(_)),
             filter_hash: out.filter_hash,
         }
     }
@@ -305,7 +300,6 @@ impl From<wire::InflightRecord> for Delivery {
             attempt_hash: record.attempt_hash,
             changed_from: record.changed_from,
             filter_hash: record.filter_hash,
-            was_abandoned: record.abandoned && record.renew_client_id.is_empty(),
         })
     }
 }

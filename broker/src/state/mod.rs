@@ -519,14 +519,11 @@ impl State {
         }
         if let Some(value) = store.get(&[table::COUNTERS, 1]) {
             self.time_ms = keys::u64_at(&value, 0);
-            // Earlier versions wrote the time alone.
-            if value.len() > 8 {
-                let total = |at| Total {
-                    now: keys::u64_at(&value, at),
-                    day_begins: [keys::u64_at(&value, at + 8), keys::u64_at(&value, at + 16)],
-                };
-                (self.messages_in, self.messages_out) = (total(8), total(32));
-            }
+            let total = |at| Total {
+                now: keys::u64_at(&value, at),
+                day_begins: [keys::u64_at(&value, at + 8), keys::u64_at(&value, at + 16)],
+            };
+            (self.messages_in, self.messages_out) = (total(8), total(32));
         }
         if let Some(value) = store.get(&[table::COUNTERS, 2]) {
             self.last_lite_id = keys::u32_at(&value, 0);

@@ -61,7 +61,7 @@ impl RaftHandle {
             files: files.all().map_err(|error| error.to_string())?,
             message_first_index: local_first,
             log_bytes: member.log.disk_bytes(),
-            needed_first_index: Some(first.max(needed_from)),
+            needed_first_index: first.max(needed_from),
             tiered_bytes,
         })
     }

@@ -72,9 +72,7 @@ async fn furthest_end(member: &Member, metrics: &Metrics) -> Option<LogPosition>
 /// The last entry of `node`, unless it has lost its disk.
 fn last_entry(node: &Node, status: &wire::NodeStatusResponse) -> Option<LogPosition> {
     let end = LogPosition { term: status.last_log_term, index: status.last_log_index };
-    // Earlier versions do not tell the term.
-    let is_told = end.term > 0 || end.index == 0;
-    (status.is_member && status.volume_id == node.volume_id && is_told).then_some(end)
+    (status.is_member && status.volume_id == node.volume_id).then_some(end)
 }
 
 impl Member {

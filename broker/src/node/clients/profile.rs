@@ -58,14 +58,12 @@ pub(crate) struct Profile {
     /// Of a classic client: the number of its release.
     pub(crate) version: i32,
     /// Of a gRPC client: the version of its library.
-    #[serde(default)]
     pub(crate) release: String,
     /// What it is to each of its consumer groups.
     pub(crate) groups: BTreeMap<String, Member>,
     /// Groups of producers, of which any can be asked about a transaction. Classic clients only.
     pub(crate) producer_groups: BTreeSet<String>,
     /// The user who owns the client id, where access control is on.
-    #[serde(default)]
     pub(crate) user: Option<String>,
 }
 
@@ -110,10 +108,8 @@ pub(crate) struct Member {
     /// What it reads, by topic.
     pub(crate) filters: BTreeMap<String, TopicFilter>,
     /// The broker hands it messages, rather than that it has queues of its own. Stays so while the client lives.
-    #[serde(default)]
     pub(crate) receives: bool,
     /// When it was first heard of, in milliseconds since 1970; 0: nobody has noted it yet.
-    #[serde(default)]
     pub(crate) since_ms: u64,
 }
 

@@ -52,12 +52,7 @@ impl Step<'_> {
     ) -> Outcome {
         let id = state.group_ids.get(&command.name).copied();
         let group = id.and_then(|id| state.groups.get_mut(&id)).ok_or(Rejection::GroupNotFound)?;
-        let nothing = wire::UpdateGroup { name: command.name.clone(), ..Default::default() };
-        group.receive_rate_max = match *command == nothing {
-            // As it was written when only this could be changed, and 0 was not.
-            true => 0,
-            false => command.receive_rate_max.unwrap_or(group.receive_rate_max),
-        };
+        group.receive_rate_max = command.receive_rate_max.unwrap_or(group.receive_rate_max);
         group.max_attempts = command.max_attempts.unwrap_or(group.max_attempts).max(1);
         if let Some(backoff) = &command.backoff {
             group.backoff = Some(backoff.clone()).filter(|it| *it != wire::Backoff::default());

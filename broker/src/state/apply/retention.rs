@@ -88,7 +88,7 @@ impl Step<'_> {
                 cuts.insert((topic_id, queue_id), min);
             }
         }
-        let partly = shorten_to(state, &mut cuts, CHANGES_MAX, false);
+        let partly = shorten_to(state, &mut cuts, CHANGES_MAX);
         if is_held(state, &cuts, command.held_since_ms) {
             return CommandReply::Done;
         }
@@ -385,7 +385,7 @@ impl Look {
     fn cut(&self, state: &State, old: u64) -> Option<u64> {
         let Self { topic_id, queue_id, queue, stored_before_ms } = *self;
         // One trim removes no more than that, so the rest need not be read.
-        let (old, _) = state.consumptions.reach(topic_id, queue_id, old, RELEASED_MAX, true);
+        let (old, _) = state.consumptions.reach(topic_id, queue_id, old, RELEASED_MAX);
         let groups = state.consumptions.of_topic(topic_id);
         let held =
             groups.filter_map(|(_, it)| it.progress(queue_id)?.first_held(old, stored_before_ms));
@@ -444,20 +444,15 @@ pub(super) fn prepare(state: &SharedState, store: &StateStore, command: &wire::T
 /// Limits the cuts to what one entry may remove with all its deliveries. Returns the number of these deliveries if it
 /// shortened a cut.
 fn shorten(state: &State, cuts: &mut BTreeMap<(u32, u32), u64>) -> Option<u64> {
-    shorten_to(state, cuts, RELEASED_MAX, true)
+    shorten_to(state, cuts, RELEASED_MAX)
 }
 
 /// The same with this limit; see `Consumptions::reach`.
-fn shorten_to(
-    state: &State,
-    cuts: &mut BTreeMap<(u32, u32), u64>,
-    max: usize,
-    among_all: bool,
-) -> Option<u64> {
+fn shorten_to(state: &State, cuts: &mut BTreeMap<(u32, u32), u64>, max: usize) -> Option<u64> {
     let (mut count, mut is_all) = (0, true);
     for ((topic_id, queue_id), min) in cuts {
         let room = max.saturating_sub(count);
-        let (reach, lost) = state.consumptions.reach(*topic_id, *queue_id, *min, room, among_all);
+        let (reach, lost) = state.consumptions.reach(*topic_id, *queue_id, *min, room);
         is_all &= reach == *min;
         *min = reach;
         count += lost;

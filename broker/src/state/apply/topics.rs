@@ -78,12 +78,7 @@ impl Step<'_> {
         }
         let topic = state.topics.get_mut(&id).ok_or(Rejection::TopicNotFound)?;
         let record = Arc::make_mut(&mut topic.record);
-        let nothing = wire::UpdateTopic { name: command.name.clone(), ..Default::default() };
-        record.send_rate_max = match *command == nothing {
-            // As it was written when only this could be changed, and 0 was not.
-            true => 0,
-            false => command.send_rate_max.unwrap_or(record.send_rate_max),
-        };
+        record.send_rate_max = command.send_rate_max.unwrap_or(record.send_rate_max);
         record.lite_topics_max = command.lite_topics_max.unwrap_or(record.lite_topics_max);
         record.lite_expiration_ms = command.lite_expiration_ms.unwrap_or(record.lite_expiration_ms);
         let record = record.clone();

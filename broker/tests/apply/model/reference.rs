@@ -263,10 +263,7 @@ impl Model {
         let mut topics = self.topics.values_mut();
         let topic = topics.find(|topic| topic.record.name == command.name).ok_or("no topic")?;
         let record = &mut topic.record;
-        record.send_rate_max = match (command.send_rate_max, command.queue_count) {
-            (None, None) => 0,
-            (rate_max, _) => rate_max.unwrap_or(record.send_rate_max),
-        };
+        record.send_rate_max = command.send_rate_max.unwrap_or(record.send_rate_max);
         let (id, before, count) = (record.id, record.queue_count, command.queue_count.unwrap_or(0));
         if count > before {
             record.queue_count = count;
@@ -285,10 +282,7 @@ impl Model {
     fn update_group(&mut self, command: &wire::UpdateGroup) -> Result<Answer, &'static str> {
         let mut groups = self.groups.values_mut();
         let group = groups.find(|group| group.name == command.name).ok_or("no group")?;
-        group.receive_rate_max = match (command.receive_rate_max, command.max_attempts) {
-            (None, None) => 0,
-            (rate_max, _) => rate_max.unwrap_or(group.receive_rate_max),
-        };
+        group.receive_rate_max = command.receive_rate_max.unwrap_or(group.receive_rate_max);
         group.max_attempts = command.max_attempts.unwrap_or(group.max_attempts);
         Ok(Answer::Group(group.clone()))
     }

@@ -42,7 +42,7 @@ pub async fn create(
     let begun_ms = quantity::now_ms();
     let (node, source) = begin(admin).await?;
     let snapshot_bytes: u64 = source.files.iter().map(|file| file.size_bytes).sum();
-    let needed = source.needed_first_index.filter(|_| !skip_tiered);
+    let needed = (!skip_tiered).then_some(source.needed_first_index);
     let first_index = source.message_first_index.min(needed.unwrap_or(u64::MAX));
     let tiered_bytes = if skip_tiered { 0 } else { source.tiered_bytes };
     meter.expect(snapshot_bytes + source.log_bytes + tiered_bytes);

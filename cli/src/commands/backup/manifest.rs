@@ -22,8 +22,7 @@ const NO_MD5: &str = "00000000000000000000000000000000";
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub struct Manifest {
     pub format: u32,
-    /// Of the manifest, with [`NO_MD5`] in this place. Earlier versions wrote none.
-    #[serde(default)]
+    /// Of the manifest, with [`NO_MD5`] in this place.
     pub manifest_md5: String,
     pub cluster: String,
     #[serde(rename = "group")]
@@ -37,8 +36,7 @@ pub struct Manifest {
     pub begun_ms: u64,
     /// At least one, each going on where the one before ends.
     pub log: Vec<LogPart>,
-    /// Whether `log` also has the entries that tiered storage has moved. Earlier versions left them out.
-    #[serde(default)]
+    /// Whether `log` also has the entries that tiered storage has moved.
     pub with_tiered: bool,
     /// The name that the snapshot had on the node.
     pub snapshot_id: String,
@@ -157,7 +155,7 @@ impl Manifest {
             serde_json::from_slice(&text).map_err(|error| damaged(error.to_string()))?;
         let expected = &manifest.manifest_md5;
         let unsealed = String::from_utf8_lossy(&text).replacen(expected, NO_MD5, 1);
-        match expected.is_empty() || md5(unsealed.as_bytes()) == *expected {
+        match md5(unsealed.as_bytes()) == *expected {
             true => Ok(manifest),
             false => Err(damaged("its manifest has a wrong checksum".to_owned())),
         }
@@ -303,8 +301,8 @@ mod tests {
         let damaged = text.replace("\"begun_ms\": 3000", "\"begun_ms\": 3001");
         store.complete(&name, damaged.as_bytes()).await.unwrap();
         assert!(Manifest::read(&store, &name).await.is_err());
-        let of_earlier_version = serde_json::to_vec(&backups[2]).unwrap();
-        store.complete(&name, &of_earlier_version).await.unwrap();
-        assert!(Manifest::read(&store, &name).await.is_ok());
+        let without_checksum = serde_json::to_vec(&backups[2]).unwrap();
+        store.complete(&name, &without_checksum).await.unwrap();
+        assert!(Manifest::read(&store, &name).await.is_err());
     }
 }

@@ -103,7 +103,7 @@ impl Plan {
         self.check_time(store).await?;
         let filled = self.fill(store, directory, meter).await;
         let (restoration, restored, notes) = filled.map_err(unfinished)?;
-        // Only a group with objects is sure to have the feature level for this command.
+        // The restored log contains the tiered entries, so the group must forget their objects.
         if self.has_tiered() && !objects(&restoration, notes).map_err(unfinished)?.is_empty() {
             let forget = Command::NoteRemote(NoteRemote { segment: None, forget_before: u64::MAX });
             let body = command::encode_entry(restored.last_written_ms, &[command::encode(&forget)]);

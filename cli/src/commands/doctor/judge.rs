@@ -169,7 +169,7 @@ fn differences(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
     let keys: BTreeSet<&String> =
         cluster::statuses(broker_group).flat_map(|status| status.settings.keys()).collect();
     for key in keys {
-        // An older version does not say.
+        // During an upgrade, some nodes may not have this setting.
         let values = cluster::statuses(broker_group)
             .filter_map(|status| Some((status.node_id, status.settings.get(key)?.as_str())));
         if let Some(values) = by_value(values) {
@@ -224,8 +224,7 @@ fn readings(figures: &Figures) -> Vec<(String, u64)> {
     }
     let mut readings = Vec::new();
     for broker_group in &figures.broker_groups {
-        // An older version does not say.
-        for status in cluster::statuses(broker_group).filter(|status| status.clock_ms > 0) {
+        for status in cluster::statuses(broker_group) {
             let name = format!("node {} of {}", status.node_id, broker_group.group);
             readings.push((name, status.clock_ms));
         }

@@ -214,9 +214,7 @@ pub async fn topic_id(cluster: &Cluster, topic: &str, broker: &str) -> Result<St
         CallError::NotFound(format!("topic {topic} does not exist any more at broker {broker}"))
     })?;
     settings.attributes.get("raftmq.id").cloned().ok_or_else(|| {
-        let text = format!(
-            "broker {broker} is no RaftMQ, or an older one: `raftmq migrate` copies from and to it"
-        );
+        let text = format!("broker {broker} is no RaftMQ: `raftmq migrate` copies from and to it");
         CallError::Impossible(text)
     })
 }
