@@ -90,7 +90,8 @@ pub struct Config {
     pub first_user: Option<Credentials>,
     /// Files and connections that this node may have open at once; its ports share what files do not need.
     pub descriptors: usize,
-    /// The highest feature level that this node uses: at most that of this version.
+    /// The highest feature level that this node uses, from 1 to that of this version. Tests may
+    /// set [`crate::command::TEST_FEATURE_LEVEL`].
     pub feature_level: u32,
     /// Raft timing.
     pub timing: Timing,

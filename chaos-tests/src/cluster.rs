@@ -84,8 +84,8 @@ struct Node {
     admin_port: u16,
     /// What it runs, if not [`paths::binary`].
     binary: Option<PathBuf>,
-    /// It starts without [`PINNED_LEVEL`].
-    is_unpinned: bool,
+    /// The feature level that replaces the inherited value of [`PINNED_LEVEL`].
+    feature_level: Option<u32>,
     process: Option<Process>,
 }
 
@@ -296,10 +296,10 @@ impl Cluster {
         .await
     }
 
-    /// From its next start each broker has the feature level of its program, whatever `RAFTMQ_FEATURE_LEVEL` says.
-    pub fn unpin_level(&mut self) {
+    /// Each broker uses this feature level from its next start, whatever `RAFTMQ_FEATURE_LEVEL` is.
+    pub fn set_feature_level(&mut self, level: u32) {
         for node in &mut self.brokers {
-            node.is_unpinned = true;
+            node.feature_level = Some(level);
         }
     }
 
@@ -579,8 +579,8 @@ impl Node {
         };
         let mut command = Command::new(binary);
         command.args(&self.args).envs(self.place.environment.iter().cloned());
-        if self.is_unpinned {
-            command.env_remove(PINNED_LEVEL);
+        if let Some(level) = self.feature_level {
+            command.env(PINNED_LEVEL, level.to_string());
         }
         if std::env::var_os("RUST_LOG").is_none() {
             command.env("RUST_LOG", "info,raftmq_broker=debug");
@@ -645,7 +645,7 @@ fn name_server(directory: &Path, name: &str, place: ServerSite) -> anyhow::Resul
         peer_port: 0,
         admin_port: client_port,
         binary: None,
-        is_unpinned: false,
+        feature_level: None,
         process: None,
     })
 }
@@ -688,7 +688,7 @@ fn broker(
         peer_port: *peer_port,
         admin_port,
         binary: None,
-        is_unpinned: false,
+        feature_level: None,
         process: None,
     })
 }

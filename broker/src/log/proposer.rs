@@ -431,6 +431,9 @@ mod tests {
 
     use super::*;
     use crate::broker::assemble_alone;
+    use crate::broker::assemble_alone_with;
+    use crate::state::command::FEATURE_LEVEL;
+    use crate::state::command::TEST_FEATURE_LEVEL;
 
     #[tokio::test]
     async fn a_command_that_fits_into_no_entry_is_refused() {
@@ -455,6 +458,26 @@ mod tests {
         let later = Encoded { kind: u8::MAX, body: Default::default(), changes: 1 };
         let refused = node.proposer.slot().await.unwrap().send(None, later, None).outcome().await;
         assert!(matches!(refused, Err(ProposeError::NotYet { .. })), "{refused:?}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_feature_is_rejected_below_its_level_and_accepted_at_it() {
+        for level in [FEATURE_LEVEL, TEST_FEATURE_LEVEL] {
+            let (node, raft, _directory) =
+                assemble_alone_with(|config| config.feature_level = level).await;
+            node.until_leading().await;
+            let required = node.raft.require_feature_level(TEST_FEATURE_LEVEL);
+            if level == TEST_FEATURE_LEVEL {
+                required.unwrap();
+            } else {
+                let error = required.unwrap_err().to_string();
+                let expected = format!(
+                    "this needs feature level {TEST_FEATURE_LEVEL}, and the group has level {level}"
+                );
+                assert!(error.starts_with(&expected), "{error}");
+            }
+            raft.shutdown().await;
+        }
     }
 
     /// Submits a command of 512 bytes that is known by its number.

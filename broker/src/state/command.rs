@@ -46,12 +46,14 @@ use prost::Message;
 use raftmq_proto::raftmq as wire;
 
 const VERSION: u8 = 2;
-/// The last kind of command that each feature level has, from level 0 on. A release that adds kinds adds a level:
-/// no command is written before all nodes of the group have its level (docs/upgrades.md). Kinds 34 to 49 stay unused: they
-/// would count as level 1.
-const LAST_KINDS: [u8; 3] = [30, 50, 51];
+/// The last command kind of each feature level, starting with level 1. A release that adds kinds
+/// adds a level. The proposer rejects a command until the group has its level (docs/formats.md).
+const LAST_KINDS: [u8; 1] = [35];
 /// The highest feature level that this version has.
-pub const FEATURE_LEVEL: u32 = LAST_KINDS.len() as u32 - 1;
+pub const FEATURE_LEVEL: u32 = LAST_KINDS.len() as u32;
+/// A level without features, which tests use to simulate the next release. Only builds with debug
+/// assertions accept it as a setting, and it is never the default.
+pub const TEST_FEATURE_LEVEL: u32 = FEATURE_LEVEL + 1;
 /// For errors.
 const THIS_VERSION: &str = concat!("raftmq ", env!("CARGO_PKG_VERSION"));
 /// The kind of a send; where messages are many, most bytes of the log belong to such.
@@ -282,7 +284,7 @@ impl Encoded {
 
     /// The feature level that brought its kind.
     pub(crate) fn feature_level(&self) -> u32 {
-        LAST_KINDS.partition_point(|last| *last < self.kind) as u32
+        LAST_KINDS.partition_point(|last| *last < self.kind) as u32 + 1
     }
 }
 
@@ -322,8 +324,8 @@ pub fn encode(command: &Command) -> Encoded {
         Command::Drain(message) => (31, message.encode_to_vec().into()),
         Command::CommitOffsets(message) => (32, message.encode_to_vec().into()),
         Command::TrimQueues(message) => (33, message.encode_to_vec().into()),
-        Command::NoteRemote(message) => (50, message.encode_to_vec().into()),
-        Command::SplitQueues(message) => (51, message.encode_to_vec().into()),
+        Command::NoteRemote(message) => (34, message.encode_to_vec().into()),
+        Command::SplitQueues(message) => (35, message.encode_to_vec().into()),
         Command::At(command, times) => {
             let Encoded { kind, body, .. } = encode(command);
             let at = wire::At { times: Some(*times) }.encode_to_vec();
@@ -541,8 +543,8 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
         31 => Command::Drain(message(body)?),
         32 => Command::CommitOffsets(message(body)?),
         33 => Command::TrimQueues(message(body)?),
-        50 => Command::NoteRemote(message(body)?),
-        51 => Command::SplitQueues(message(body)?),
+        34 => Command::NoteRemote(message(body)?),
+        35 => Command::SplitQueues(message(body)?),
         other => {
             let text = format!(
                 "command kind {other} is not known to {THIS_VERSION}: start the later version that wrote it"
@@ -698,10 +700,10 @@ mod tests {
             let decoded = decode(kind, Bytes::new(), 0);
             if !decoded.is_err_and(|error| error.0.starts_with("command kind")) {
                 let level = Encoded { kind, body: Bytes::new(), changes: 0 }.feature_level();
-                levels[level as usize].push(kind);
+                levels[level as usize - 1].push(kind);
             }
         }
-        assert_eq!(levels, [Vec::from_iter(1..=30_u8), vec![31, 32, 33, 50], vec![51]]);
+        assert_eq!(levels, [Vec::from_iter(1..=35_u8)]);
     }
 
     #[test]

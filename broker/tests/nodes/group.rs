@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use raftmq_broker::Config;
 use raftmq_broker::RaftEnd;
+use raftmq_broker::command::FEATURE_LEVEL;
+use raftmq_broker::command::TEST_FEATURE_LEVEL;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::MessageType;
@@ -199,19 +201,14 @@ async fn feature_level(cluster: &Cluster, number: usize) -> u32 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_has_the_feature_level_of_its_last_node_and_takes_nobody_older() {
-    // The second node has the first version.
+    // The second node has this version, and the others simulate the next one.
+    let (old, new) = (FEATURE_LEVEL, TEST_FEATURE_LEVEL);
     let mut cluster = Cluster::start_with(3, |config| {
-        config.feature_level *= u32::from(config.node_id != 2);
+        config.feature_level = if config.node_id == 2 { FEATURE_LEVEL } else { TEST_FEATURE_LEVEL };
     })
     .await;
-    let [new, old] = [0, 1].map(|number| cluster.configs[number].feature_level);
-    wait_for(async || feature_level(&cluster, 0).await == old).await;
-    // Followers do not pass on what an older leader would take for something else.
-    let table =
-        wire::CreateTopicRequest { name: "t".into(), compacted: true, ..Default::default() };
     for number in 0..3 {
-        let refused = cluster.admin(number).await.create_topic(table.clone()).await.unwrap_err();
-        assert!(refused.message().starts_with("this needs feature level 1"), "{refused}");
+        wait_for(async || feature_level(&cluster, number).await == old).await;
     }
 
     // The third one is away, to go back to the old version, while the second one is upgraded.
@@ -221,7 +218,8 @@ async fn a_group_has_the_feature_level_of_its_last_node_and_takes_nobody_older()
     cluster.configs[1].feature_level = new;
     cluster.start_node(1).await;
     wait_for(async || feature_level(&cluster, 0).await == new).await;
-    cluster.admin(0).await.create_topic(table).await.unwrap();
+    let topic = wire::CreateTopicRequest { name: "t".into(), ..Default::default() };
+    cluster.admin(0).await.create_topic(topic).await.unwrap();
     cluster.configs[2].feature_level = old;
     cluster.start_node(2).await;
     let node = cluster.nodes[2].take().unwrap();

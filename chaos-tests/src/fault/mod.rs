@@ -57,7 +57,8 @@ pub enum Fault {
     Downgrade,
     /// The same with the program of this version.
     Upgrade,
-    /// Each broker is restarted without `RAFTMQ_FEATURE_LEVEL`: the group must reach the level of this version.
+    /// Each broker is restarted with the highest feature level that its binary accepts, and the
+    /// group must reach that level. In a debug build, this is the test-only level.
     RaiseLevel,
     /// A random broker is killed every half second to three seconds and started again at once.
     RestartStorm,

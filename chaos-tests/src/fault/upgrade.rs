@@ -20,9 +20,7 @@ const NAME_SERVER_PAUSE: Duration = Duration::from_secs(3);
 const RISE_LIMIT: Duration = Duration::from_secs(30);
 
 pub(super) async fn down(field: &mut Field, hold: Duration) -> anyhow::Result<Effect> {
-    let older = paths::older_binary()?.canonicalize()?;
-    ensure!(older != paths::binary()?.canonicalize()?, "RAFTMQ_OLD is the program of this version");
-    change_to(field, &older, hold).await
+    change_to(field, &paths::older_binary()?.canonicalize()?, hold).await
 }
 
 pub(super) async fn up(field: &mut Field, hold: Duration) -> anyhow::Result<Effect> {
@@ -52,9 +50,11 @@ async fn change_to(field: &mut Field, binary: &Path, hold: Duration) -> anyhow::
 }
 
 pub(super) async fn raise_level(field: &mut Field, hold: Duration) -> anyhow::Result<Effect> {
-    let (before, goal) = (field.cluster.feature_level().await?, own_level()?);
+    let (before, own) = (field.cluster.feature_level().await?, own_level()?);
+    // A debug build also accepts the test-only level, which is one above its own.
+    let goal = if accepts_level(own + 1)? { own + 1 } else { own };
     field.begins(0..field.cluster.size());
-    field.cluster.unpin_level();
+    field.cluster.set_feature_level(goal);
     restart_brokers(field, Duration::ZERO, BROKER_PAUSE).await?;
     until(&format!("feature level {goal}"), RISE_LIMIT, async || {
         let level = field.cluster.feature_level().await?;
@@ -65,7 +65,14 @@ pub(super) async fn raise_level(field: &mut Field, hold: Duration) -> anyhow::Re
     tokio::time::sleep(hold).await;
     let pinned = std::env::var(PINNED_LEVEL).ok().and_then(|level| level.parse::<u32>().ok());
     let evidence = format!("the group had feature level {before}, and has {goal}");
-    Ok(Effect { is_seen: before == pinned.unwrap_or(goal), evidence })
+    Ok(Effect { is_seen: before == pinned.unwrap_or(own), evidence })
+}
+
+/// Whether the binary of this version accepts `level` as its `feature_level` setting.
+fn accepts_level(level: u32) -> anyhow::Result<bool> {
+    let mut command = Command::new(paths::binary()?);
+    command.args(["broker", "--print-config"]).env(PINNED_LEVEL, level.to_string());
+    Ok(command.output()?.status.success())
 }
 
 /// The feature level of this version.

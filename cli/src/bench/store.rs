@@ -129,7 +129,7 @@ async fn measure(args: &StoreArgs, directory: PathBuf) -> Result<Report, Failure
         tier_to: None,
         tier_cache_bytes: 0,
         settings: HashMap::new(),
-        feature_level: 0,
+        feature_level: raftmq_broker::command::FEATURE_LEVEL,
         on_fatal: Arc::new(|error| {
             raftmq_broker::end_process(&format!("the commit log could not be written: {error}"));
         }),

@@ -13,6 +13,7 @@ use raftmq_broker::FlushMode;
 use raftmq_broker::Member;
 use raftmq_broker::Timing;
 use raftmq_broker::command::FEATURE_LEVEL;
+use raftmq_broker::command::TEST_FEATURE_LEVEL;
 use raftmq_proto::limits::SECRET_KEY_BYTES_MAX;
 use raftmq_proto::limits::SECRET_KEY_BYTES_MIN;
 use raftmq_proto::names;
@@ -190,7 +191,7 @@ pub struct BrokerKeys {
     #[serde(skip_serializing)]
     pub first_user: Option<Hidden>,
 
-    /// Highest feature level that this node uses; set that of an older version to be able to go back to it [default: 2]
+    /// Highest feature level that this node uses; set that of an older version to be able to go back to it [default: 1]
     #[arg(long, env = "RAFTMQ_FEATURE_LEVEL", value_name = "LEVEL")]
     pub feature_level: Option<u32>,
 
@@ -481,7 +482,11 @@ fn check(config: &Config) -> Result<(), Failure> {
              the network is protected by other means",
         ));
     }
-    if config.feature_level > FEATURE_LEVEL {
+    if config.feature_level == 0 {
+        return Err(Failure::usage("feature_level is 0, but the lowest feature level is 1"));
+    }
+    let highest_level = if cfg!(debug_assertions) { TEST_FEATURE_LEVEL } else { FEATURE_LEVEL };
+    if config.feature_level > highest_level {
         let version = env!("CARGO_PKG_VERSION");
         return Err(Failure::usage(format!(
             "feature_level is {}, and raftmq {version} has {FEATURE_LEVEL} at the most",
@@ -662,9 +667,15 @@ mod tests {
     }
 
     #[test]
-    fn no_feature_level_of_a_later_version_is_taken() {
-        let error = config(&[&format!("--feature-level={}", FEATURE_LEVEL + 1)]).unwrap_err();
+    fn unsupported_feature_levels_are_rejected() {
+        let with_level = |level: u32| config(&[&format!("--feature-level={level}")]);
+        let error = with_level(0).unwrap_err();
+        assert!(error.contains("the lowest feature level is 1"), "{error}");
+        let error = with_level(TEST_FEATURE_LEVEL + 1).unwrap_err();
         assert!(error.contains(&format!("has {FEATURE_LEVEL} at the most")), "{error}");
+        assert_eq!(with_level(FEATURE_LEVEL).unwrap().feature_level, FEATURE_LEVEL);
+        assert_eq!(with_level(TEST_FEATURE_LEVEL).is_ok(), cfg!(debug_assertions));
+        assert_eq!(config(&[]).unwrap().feature_level, FEATURE_LEVEL);
     }
 
     #[test]

@@ -94,8 +94,11 @@ impl RaftHandle {
     /// # Errors
     /// [`ProposeError::NotYet`].
     pub fn require_feature_level(&self, needed: u32) -> Result<(), ProposeError> {
-        // All have the first one.
-        let level = if needed == 0 { 0 } else { self.feature_level() };
+        // Every group has level 1, so most commands do not need to read the membership.
+        if needed <= 1 {
+            return Ok(());
+        }
+        let level = self.feature_level();
         if needed <= level { Ok(()) } else { Err(ProposeError::NotYet { needed, level }) }
     }
 }

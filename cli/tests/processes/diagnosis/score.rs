@@ -10,6 +10,7 @@ use std::process::Stdio;
 use std::time::Duration;
 use std::time::Instant;
 
+use raftmq_broker::command::TEST_FEATURE_LEVEL;
 use serde_json::Value;
 
 use crate::cluster::Cluster;
@@ -161,12 +162,13 @@ const PRODUCERS: &[Case] = &[
         inject: |scene| {
             // The level of a group never falls, so this needs a new one.
             *scene = Scene::new(2);
+            scene.cluster.options = vec![format!("--feature-level={TEST_FEATURE_LEVEL}")];
             scene.cluster.run(0);
-            scene.cluster.options = vec!["--feature-level=0".to_owned()];
+            scene.cluster.options.clear();
             scene.cluster.run(1);
         },
         command: "doctor",
-        cause: "feature_level is not the same at all nodes of broker-a: 0 at node 2",
+        cause: "feature_level is not the same at all nodes of broker-a: 1 at node 2",
     },
 ];
 
