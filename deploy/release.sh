@@ -7,7 +7,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 fail() { echo "release.sh: $*" >&2; exit 1; }
 version=$(sed -n '/^\[workspace.package\]/,/^$/s/^version = "\(.*\)"/\1/p' Cargo.toml)
 grep -q "^## $version (20" CHANGELOG.md || fail "CHANGELOG.md has no section \"## $version (DATE)\""
-[ -f "broker/tests/released/$version.tar.gz" ] || fail "no test keeps the data of $version: make released-data"
+[ -f "broker/tests/released/$version.tar.gz" ] || fail "no test keeps the data of $version: see docs/upgrades.md"
 [ -z "$(git status --porcelain)" ] || fail "there are changes that are not committed"
 
 # sbom.py reads it, too.

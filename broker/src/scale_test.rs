@@ -39,6 +39,7 @@ async fn create_topic(node: &Node, name: &str, message_type: MessageType) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "a benchmark: make bench SUITE=limits PARTS=complexity"]
 async fn nobody_holds_the_state_lock_for_long() {
     let (node, raft, _directory) = assemble_alone().await;
     node.until_leading().await;

@@ -89,7 +89,7 @@ impl Queue {
 fn usable_broker(queue: &MessageQueue) -> Option<Broker> {
     let broker = queue.broker.as_ref()?;
     let address = broker.endpoints.as_ref()?.addresses.first()?;
-    // Earlier brokers say IPv6 addresses without brackets.
+    // The protocol also allows IPv6 addresses without brackets.
     let host = match address.host.contains(':') && !address.host.starts_with('[') {
         true => format!("[{}]", address.host),
         false => address.host.clone(),

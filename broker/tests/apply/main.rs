@@ -10,6 +10,7 @@ mod agreement;
 mod compacted;
 mod dead_letters;
 mod definitions;
+mod deletion;
 mod every_kind;
 mod fifo;
 mod filters;

@@ -78,7 +78,7 @@ async fn start(directory: &Path) -> (RaftGroup, Arc<SharedState>) {
 async fn data_of_released_versions_gives_the_same_state() {
     let files = std::fs::read_dir(folder()).into_iter().flatten();
     let archives: Vec<PathBuf> = files.map(|file| file.unwrap().path()).collect();
-    assert!(!archives.is_empty(), "there is no data of any version yet: make released-data");
+    assert!(!archives.is_empty(), "there is no data of any version yet: see docs/upgrades.md");
     for archive in archives {
         println!("{}", archive.display());
         let directory = tempfile::tempdir().unwrap();

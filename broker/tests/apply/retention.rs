@@ -1,8 +1,5 @@
 //! A trim deletes nothing that is needed, even when the need came after the leader's decision.
 
-use std::time::Duration;
-use std::time::Instant;
-
 use raftmq_broker::command::Command;
 use raftmq_broker::command::NewMessage;
 use raftmq_broker::command::Release;
@@ -396,44 +393,4 @@ fn other_topics_keep_theirs() {
     setup::send(&mut replica, 1000, &["a"]);
     trim_expired(&mut replica, u64::MAX / 2);
     assert_eq!(setup::bounds(&replica, 1), (0, 1));
-}
-
-/// RocksDB sorts all ranges that were deleted again when it reads after another one.
-#[test]
-fn deleted_consumer_groups_do_not_slow_later_entries() {
-    const TOPICS: u32 = 300;
-    const GROUPS: u32 = 20;
-    let mut replica = Replica::new();
-    replica.apply(1, &Vec::from_iter((0..TOPICS).map(|it| commands::topic(&format!("t{it}"), 1))));
-    let delete_topic = |name: &str| Command::DeleteTopic(wire::DeleteTopic { name: name.into() });
-    let time_taken = |replica: &mut Replica| {
-        let begin = Instant::now();
-        for number in 0..30 {
-            replica.apply(2, &[commands::topic("gone", 1)]);
-            replica.apply(2, &[delete_topic("gone")]);
-            setup::send(replica, 2, &[&number.to_string()]);
-        }
-        begin.elapsed()
-    };
-    let before = time_taken(&mut replica);
-    for group_id in 1..=GROUPS {
-        replica.apply(3, &[commands::group(&format!("g{group_id}"), 1)]);
-        let subscribe = |topic_id| {
-            let subscription = Some(wire::Subscription::default());
-            let from_first = false;
-            Command::Subscribe(wire::Subscribe { group_id, topic_id, subscription, from_first })
-        };
-        let replies = replica.apply(3, &Vec::from_iter((1..=TOPICS).map(subscribe)));
-        assert!(replies.iter().all(|reply| *reply == CommandReply::Done));
-    }
-    for group_id in 1..=GROUPS {
-        let name = format!("g{group_id}");
-        setup::one(&mut replica, 4, Command::DeleteGroup(wire::DeleteGroup { name }));
-    }
-    let enough = 3 * before + Duration::from_millis(50);
-    // Other work may disturb some of them.
-    let are_quick = (0..5).any(|_| time_taken(&mut replica) < enough);
-    assert!(are_quick, "each took longer than {enough:?}, and {before:?} before");
-    // Progress and subscriptions.
-    assert!([5, 14].iter().all(|table| replica.keys(*table).is_empty()));
 }

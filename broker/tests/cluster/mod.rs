@@ -31,7 +31,6 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Prints a latency. Tests never assert on it: `benchmarks/limits.sh` compares it with its row in
 /// `benchmarks/limits.txt`.
-#[allow(dead_code, reason = "not every test program measures")]
 pub fn report_latency(name: &str, latency: Duration) {
     println!("measured {name}_ms {}", latency.as_millis());
 }

@@ -1,13 +1,14 @@
-//! What one operation costs does not grow with the number of consumer groups, clients or messages in flight.
+//! The cost of an operation must not grow with the number of consumer groups, clients or in-flight
+//! messages. Each case times the operation on a small and on a large state, and compares the two.
 //!
-//! Each test compares many with few on the same machine, since machines differ and are busy. The tests for many
-//! topics and for many due deliveries are unit tests of `grpc::messaging` and `background::upkeep`; how long readers
-//! and writers hold the lock of the state is one of `scale_test`.
+//! Run with `make bench SUITE=limits PARTS=complexity`.
 
 #![allow(clippy::unwrap_used, reason = "a test ends where it fails")]
 #![allow(missing_docs)]
 
+#[path = "../tests/cluster/mod.rs"]
 mod cluster;
+#[path = "../tests/replica/mod.rs"]
 mod replica;
 
 use std::iter;
@@ -23,7 +24,6 @@ use cluster::resource;
 use raftmq_broker::command::Command;
 use raftmq_broker::command::NewMessage;
 use raftmq_broker::state::CommandReply;
-use raftmq_broker::state::Rejection;
 use raftmq_env::time;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2;
@@ -162,34 +162,31 @@ fn deleting_a_topic_costs_the_same_with_many_lite_topics_and_subscribers() {
     });
 }
 
+/// RocksDB sorts all deleted ranges again on the first read after each range deletion.
 #[test]
-fn what_is_deleted_is_gone_at_once_and_leaves_the_tables_in_steps_also_after_a_restart() {
-    const PROGRESS_TABLE: u8 = 5;
-    const SUBSCRIPTIONS_TABLE: u8 = 14;
-    const GROUPS: u32 = 500;
-    let [running, restarted] = [false, true].map(|restarts| {
+fn deleted_consumer_groups_do_not_slow_later_entries() {
+    const TOPICS: u32 = 300;
+    let replicas = [0, 20].map(|groups| {
         let mut replica = Replica::new();
-        apply(&mut replica, [commands::topic("t", 8), commands::topic("stays", 1)]);
-        apply_each(&mut replica, GROUPS, |id| commands::group(&format!("g-{id}"), 1));
-        apply_each(&mut replica, GROUPS, |id| subscribe(id, 1));
-        apply(&mut replica, [subscribe(1, 2), subscribe(2, 2)]);
-        // The name is free at once.
-        apply(&mut replica, [delete_topic("t"), delete_group("g-1"), commands::topic("t", 1)]);
-        assert!(replica.keys(PROGRESS_TABLE).len() > 2000);
-        for _ in 0..5 {
-            if restarts {
-                replica.reload();
-            }
-            let left = replica.state.read().view(&replica.store).consumptions();
-            assert_eq!(Vec::from_iter(left.iter().map(|(ids, _)| *ids)), [(2, 2)]);
-            let replies = replica.apply(1, &[subscribe(GROUPS, 1)]);
-            assert_eq!(replies, [CommandReply::Rejected(Rejection::TopicNotFound)]);
+        apply_each(&mut replica, TOPICS, |id| commands::topic(&format!("t-{id}"), 1));
+        for group_id in 1..=groups {
+            apply(&mut replica, [commands::group(&format!("g-{group_id}"), 1)]);
+            apply_each(&mut replica, TOPICS, |topic_id| subscribe(group_id, topic_id));
         }
-        assert_eq!(replica.keys(PROGRESS_TABLE).len(), 1);
-        assert_eq!(replica.keys(SUBSCRIPTIONS_TABLE).len(), 1);
-        replica.applied.state_hash
+        for group_id in 1..=groups {
+            apply(&mut replica, [delete_group(&format!("g-{group_id}"))]);
+        }
+        replica
     });
-    assert_eq!(running, restarted);
+    costs_the_same(replicas, |replica| {
+        let round = |_| {
+            let message = commands::message(&replica.next_index().to_string());
+            apply(replica, [commands::topic("gone", 1)])
+                + apply(replica, [delete_topic("gone")])
+                + apply(replica, [commands::send(vec![message])])
+        };
+        (0..30).map(round).sum()
+    });
 }
 
 /// A replica with this many messages in one queue.
