@@ -100,7 +100,7 @@ fn untranslated(page: &str) -> BTreeSet<String> {
     let numbers = text.split(|c: char| !c.is_ascii_digit() && c != '.');
     let headings = text.lines().filter(|line| line.starts_with('#')).count();
     commands
-        .chain(links(&text).filter(|link| !link.starts_with("README")))
+        .chain(links(&text).filter(|link| !link.starts_with("README") && !link.starts_with('#')))
         .chain(numbers.map(|number| number.trim_matches('.')))
         .map(str::to_owned)
         .chain(quoted(&page))

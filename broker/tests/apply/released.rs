@@ -103,7 +103,7 @@ async fn data_of_released_versions_gives_the_same_state() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "adds the data of this version: make released-data"]
+#[ignore = "adds the data of this version; see docs/upgrades.md"]
 async fn keep_data_of_this_version() {
     let directory = tempfile::tempdir().unwrap();
     let (group, state) = start(directory.path()).await;
