@@ -1,8 +1,8 @@
 """Checks backups and tiered storage against an S3 server, and measures tiered storage. Takes about six minutes.
 
-The argument is a release build of raftmq with the feature object-store. The server is MinIO: $MINIO, or `minio` on the
+The argument is a build of raftmq with the feature object-store. The server is MinIO: $MINIO, or `minio` on the
 PATH. A proxy in this script makes the link to it slow, so that the link is the limit and not the processors.
-Exit code 1 means that a check failed. Figures never fail it.
+Exit code 1 means that a check failed. Figures never fail it, and only those of a release build are meaningful.
 """
 
 import contextlib

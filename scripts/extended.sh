@@ -22,11 +22,9 @@ upgrade_drill() {
     RAFTMQ_OLD=$old RAFTMQ_FEATURE_LEVEL=$level chaos-tests/run.sh drill upgrade --seed "${SEED:-1}"
 }
 
-# The feature adds some 60 crates and changes others, so it has its own target directory.
 object_store() {
-    export CARGO_TARGET_DIR=$CARGO_TARGET_DIR/object-store
-    local options=(--features raftmq/object-store --bin raftmq)
-    cargo_workspace test "${options[@]}" --lib --test docs -- backup objects
+    cargo test --locked --package raftmq --package raftmq-raft-store --features raftmq/object-store \
+        --lib --bins --test docs -- backup objects
     python3 benchmarks/object_store.py "$CARGO_TARGET_DIR/debug/raftmq"
 }
 
@@ -63,9 +61,13 @@ run_shard() {
         cargo_workspace test --test failover -- --nocapture
         cargo_workspace test --test clients -- --ignored --nocapture
         ;;
-    disks) ## slow and full disks, and a 10 GiB backup that needs 40 GiB of free space
+    disks) ## slow and full disks; needs root
         cargo_workspace test --no-fail-fast --test disk --test slow_disks
-        cargo_workspace test --test processes -- --ignored --nocapture a_large_group
+        ;;
+    large) ## large variants of Rust tests, with new random seeds; a 10 GiB backup needs 40 GiB of space
+        PROPTEST_CASES=100 cargo_workspace test --test apply model::
+        RAFTMQ_LITE_TOPICS=100000 cargo_workspace test --test nodes many_lite_topics
+        cargo_workspace test --test processes -- --ignored --nocapture --test-threads 1
         ;;
     upgrade) ## a rolling downgrade and upgrade under load; OLD=path/to/raftmq names the last release
         build_client_drivers

@@ -15,11 +15,14 @@ clippy() {
 }
 
 rustdoc() {
-    RUSTDOCFLAGS='-D warnings' cargo_workspace doc --no-deps
+    RUSTDOCFLAGS='-D warnings -A rustdoc::private_intra_doc_links' \
+        cargo_workspace doc --no-deps --document-private-items
 }
 
 rust_tests() {
     raise_descriptor_limit
+    # The same commit must give the same result. `make extended SHARD=large` uses new seeds.
+    export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
     if command -v cargo-nextest > /dev/null; then
         cargo nextest run --locked --workspace
         cargo_workspace test --doc

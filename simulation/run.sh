@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Builds the simulation and runs it. Traces of failed seeds go to target/sim-runs.
 #
-#   run.sh quick         part of `make test`: determinism, each directed plan, the seeds in seeds.txt
-#   run.sh plans         ten seeds of each directed plan, and 60 random seeds
+#   run.sh quick         part of `make test`: a determinism check and a few seeds, unoptimized
+#   run.sh plans         ten seeds of each directed plan, the seeds in seeds.txt, and 60 more
 #   run.sh seeds SEEDS   such as 1..200
 #   run.sh selftest      only in the copy with injected bugs (chaos-tests/planted-bugs.sh)
 

@@ -20,29 +20,47 @@ use crate::cluster::message;
 
 const BODY_BYTES: usize = 10_000;
 
-/// What happens to the data directory of a node that is down.
-type Damage = (&'static str, fn(&Path));
+/// Defines one test for each way to damage the data directory of a stopped node.
+macro_rules! damage_tests {
+    ($check:ident: $($name:ident => $damage:expr,)*) => {
+        $(
+            #[tokio::test(flavor = "multi_thread")]
+            async fn $name() {
+                $check($damage).await;
+            }
+        )*
+    };
+}
 
-const DAMAGES: [Damage; 10] = [
-    ("the newest segment is gone", |data| remove(&segments(data).pop().unwrap())),
-    ("a closed segment is gone", |data| remove(&segments(data)[3])),
-    ("a closed segment is damaged", |data| flip(&segments(data)[2])),
-    ("the oldest segments are gone", |data| {
+damage_tests! { assert_recovers_from_peers:
+    a_node_recovers_its_newest_segment => |data| remove(&segments(data).pop().unwrap()),
+    a_node_recovers_a_missing_closed_segment => |data| remove(&segments(data)[3]),
+    a_node_recovers_a_corrupt_closed_segment => |data| flip(&segments(data)[2]),
+    a_node_recovers_its_oldest_segments => |data| {
         segments(data)[..3].iter().for_each(|path| remove(path));
-    }),
-    ("all segments are gone", |data| segments(data).iter().for_each(|path| remove(path))),
-    ("the log is gone", |data| remove(&data.join("log"))),
-    ("the vote is gone", |data| remove(&data.join("log/meta"))),
-    ("the tables are gone", |data| remove(&data.join("state"))),
-    ("half of the tables are gone", |data| {
+    },
+    a_node_recovers_all_segments => |data| segments(data).iter().for_each(|path| remove(path)),
+    a_node_recovers_its_log_directory => |data| remove(&data.join("log")),
+    a_node_recovers_from_a_lost_vote => |data| remove(&data.join("log/meta")),
+    a_node_recovers_its_state_store => |data| remove(&data.join("state")),
+    a_node_recovers_half_of_its_state_store => |data| {
         let tables = files(&files(&data.join("state")).pop().unwrap());
         tables.iter().step_by(2).for_each(|path| remove(path));
-    }),
-    ("tables and snapshots are gone", |data| {
+    },
+    a_node_recovers_its_state_store_and_snapshots => |data| {
         remove(&data.join("state"));
         remove(&data.join("snapshots"));
-    }),
-];
+    },
+}
+
+damage_tests! { assert_single_node_continues:
+    a_single_node_continues_without_its_oldest_segment => |data| remove(&segments(data)[0]),
+    a_single_node_continues_without_its_newest_segment => |data| {
+        remove(&segments(data).pop().unwrap());
+    },
+    a_single_node_continues_with_a_corrupt_vote => |data| flip(&data.join("log/meta")),
+    a_single_node_continues_without_its_vote => |data| remove(&data.join("log/meta")),
+}
 
 fn remove(path: &Path) {
     if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) }.unwrap();
@@ -88,19 +106,17 @@ async fn holds_every_message(cluster: &Cluster, number: usize, group: &str) {
     .await;
     let group_request = wire::CreateGroupRequest { name: group.into(), ..Default::default() };
     cluster.admin(number).await.create_group(group_request).await.unwrap();
-    let mut kept = cluster.kept(number, "t").await;
+    let kept = cluster.kept(number, "t").await;
     assert!(kept > 30, "{kept} messages are kept");
     let (mut client, mut read) = (cluster.client(number).await, 0);
-    while read < kept {
-        let messages = cluster::receive(&mut client, "t", group, Duration::from_secs(5)).await;
-        if messages.is_empty() {
-            // Retention may have deleted some meanwhile.
-            kept = cluster.kept(number, "t").await;
-            assert!(read >= kept, "{read} of {kept} messages can be read");
-        }
+    wait_for("every retained message is read", async || {
+        let messages = cluster::receive(&mut client, "t", group, Duration::ZERO).await;
         assert!(messages.iter().all(|message| message.body.len() == BODY_BYTES));
         read += messages.len() as u64;
-    }
+        // Retention may delete more messages during the test.
+        read >= cluster.kept(number, "t").await
+    })
+    .await;
 }
 
 /// Whether `condition` holds for the status of a node as that node tells it.
@@ -142,31 +158,28 @@ async fn send_80(cluster: &Cluster, round: usize) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_gets_back_what_its_disk_has_lost() {
+/// Damages a follower, and asserts that it becomes a voter again and can serve every message.
+async fn assert_recovers_from_peers(damage: fn(&Path)) {
     let mut cluster = start_trimming(3).await;
-    for (round, (what, damage)) in DAMAGES.iter().enumerate() {
-        println!("{what}");
-        let victim = (cluster.leader().await + 1) % 3;
-        send_80(&cluster, round).await;
-        wait_for("old segments are deleted", async || {
-            status(&cluster, victim, |status| status.message_first_index > 10).await
-        })
-        .await;
-        cluster.stop_node(victim).await;
-        damage(cluster.data(victim));
-        cluster.start_node(victim).await;
-        wait_for(what, async || {
-            status(&cluster, victim, |status| status.membership == "voter").await
-        })
-        .await;
-        cluster.agree().await;
-        holds_every_message(&cluster, victim, &format!("g-{round}")).await;
-        // Retention deletes whole segments, on all nodes as the leader has them.
-        let files = segments(cluster.data(victim));
-        let sizes = Vec::from_iter(files.iter().filter_map(|it| Some(it.metadata().ok()?.len())));
-        assert!(sizes.iter().all(|bytes| *bytes < 128 << 10), "{what}: {sizes:?}");
-    }
+    let victim = (cluster.leader().await + 1) % 3;
+    send_80(&cluster, 0).await;
+    wait_for("old segments are deleted", async || {
+        status(&cluster, victim, |status| status.message_first_index > 10).await
+    })
+    .await;
+    cluster.stop_node(victim).await;
+    damage(cluster.data(victim));
+    cluster.start_node(victim).await;
+    wait_for("the node is a voter", async || {
+        status(&cluster, victim, |status| status.membership == "voter").await
+    })
+    .await;
+    cluster.agree().await;
+    holds_every_message(&cluster, victim, "reader").await;
+    // The recovered node has the same segment boundaries as the leader.
+    let files = segments(cluster.data(victim));
+    let sizes = Vec::from_iter(files.iter().filter_map(|it| Some(it.metadata().ok()?.len())));
+    assert!(sizes.iter().all(|bytes| *bytes < 128 << 10), "{sizes:?}");
 }
 
 /// A wrong mount or copy. They are ahead of the log, which must not look as if it had lost entries.
@@ -305,57 +318,50 @@ async fn a_node_that_is_alone_does_not_start_without_its_log() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_alone_can_go_on_without_what_is_lost() {
-    let losses: [fn(&Path); 4] = [
-        |data| remove(&segments(data)[0]),
-        |data| remove(&segments(data).pop().unwrap()),
-        |data| flip(&data.join("log/meta")),
-        |data| remove(&data.join("log/meta")),
-    ];
-    for lose in losses {
-        let mut cluster = Cluster::start_with(1, |config| config.segment_bytes = 64 << 10).await;
-        cluster.create("t", "g").await;
-        send_80(&cluster, 0).await;
-        cluster.stop_node(0).await;
-        lose(cluster.data(0));
-        let refused = cluster.try_to_start(0).await.err().unwrap().to_string();
-        assert!(refused.contains("`raftmq cluster recover`"), "{refused}");
-        let survivor = Survivor::read(cluster.data(0), |_| ()).unwrap();
-        assert!(survivor.group_id > 0 && !survivor.damages.is_empty());
-        survivor.begin_new_group("of a test").unwrap();
-        cluster.start_node(0).await;
-        cluster.ready().await;
-        send_80(&cluster, 1).await;
-        let (mut client, mut ids) = (cluster.client(0).await, BTreeSet::new());
-        wait_for("what is left is received", async || {
-            let messages = cluster::receive(&mut client, "t", "g", Duration::from_secs(1)).await;
-            ids.extend(messages.into_iter().map(|it| it.system_properties.unwrap().message_id));
-            ids.len() > 140
-        })
-        .await;
-        // Operators see what is left, too, also when the first messages that they ask for are lost.
-        let mut admin = cluster.admin(0).await;
-        let mut peek = wire::PeekMessagesRequest {
-            topic: "t".into(),
-            offset: Some(0),
-            count: 100,
-            ..Default::default()
-        };
-        let all = admin.peek_messages(peek.clone()).await.unwrap().into_inner().messages;
-        let queue_ids = all.into_iter().map(|it| it.system_properties.unwrap().queue_id);
-        peek.count = 1;
-        let first = admin.peek_messages(peek).await.unwrap().into_inner().messages;
-        assert_eq!(first.len(), BTreeSet::from_iter(queue_ids).len());
-        let find = wire::FindMessagesRequest {
-            topic: "t".into(),
-            by: Some(By::Stored(wire::TimeRange { from_ms: 0, to_ms: u64::MAX })),
-            count: 1,
-            ..Default::default()
-        };
-        let found = admin.find_messages(find).await.unwrap().into_inner().messages;
-        assert_eq!(found.len(), 1);
-    }
+/// Damages the only node of a group, and asserts that it serves the remaining messages after an
+/// offline recovery.
+async fn assert_single_node_continues(lose: fn(&Path)) {
+    let mut cluster = Cluster::start_with(1, |config| config.segment_bytes = 64 << 10).await;
+    cluster.create("t", "g").await;
+    send_80(&cluster, 0).await;
+    cluster.stop_node(0).await;
+    lose(cluster.data(0));
+    let refused = cluster.try_to_start(0).await.err().unwrap().to_string();
+    assert!(refused.contains("`raftmq cluster recover`"), "{refused}");
+    let survivor = Survivor::read(cluster.data(0), |_| ()).unwrap();
+    assert!(survivor.group_id > 0 && !survivor.damages.is_empty());
+    survivor.begin_new_group("of a test").unwrap();
+    cluster.start_node(0).await;
+    cluster.ready().await;
+    send_80(&cluster, 1).await;
+    let (mut client, mut ids) = (cluster.client(0).await, BTreeSet::new());
+    wait_for("what is left is received", async || {
+        let messages = cluster::receive(&mut client, "t", "g", Duration::from_secs(1)).await;
+        ids.extend(messages.into_iter().map(|it| it.system_properties.unwrap().message_id));
+        ids.len() > 140
+    })
+    .await;
+    // Operators see what is left, too, also when the first messages that they ask for are lost.
+    let mut admin = cluster.admin(0).await;
+    let mut peek = wire::PeekMessagesRequest {
+        topic: "t".into(),
+        offset: Some(0),
+        count: 100,
+        ..Default::default()
+    };
+    let all = admin.peek_messages(peek.clone()).await.unwrap().into_inner().messages;
+    let queue_ids = all.into_iter().map(|it| it.system_properties.unwrap().queue_id);
+    peek.count = 1;
+    let first = admin.peek_messages(peek).await.unwrap().into_inner().messages;
+    assert_eq!(first.len(), BTreeSet::from_iter(queue_ids).len());
+    let find = wire::FindMessagesRequest {
+        topic: "t".into(),
+        by: Some(By::Stored(wire::TimeRange { from_ms: 0, to_ms: u64::MAX })),
+        count: 1,
+        ..Default::default()
+    };
+    let found = admin.find_messages(find).await.unwrap().into_inner().messages;
+    assert_eq!(found.len(), 1);
 }
 
 /// Raft looks at an entry there when it starts.

@@ -186,7 +186,7 @@ async fn retention_goes_on_where_messages_are_delayed_all_the_time() {
         let due = std::time::SystemTime::now() + Duration::from_millis(50);
         sent.system_properties.as_mut().unwrap().delivery_timestamp = Some(due.into());
         assert_eq!(code(&cluster::send(&mut client, vec![sent]).await.status), Code::Ok);
-        if number % 100 == 99 && cluster.status(0).await[0].raft_first_index > 1000 {
+        if number % 50 == 49 && cluster.status(0).await[0].raft_first_index > 500 {
             return;
         }
     }

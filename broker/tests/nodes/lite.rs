@@ -443,11 +443,11 @@ fn walk(directory: &std::path::Path) -> usize {
     entries.map(|it| if it.path().is_dir() { walk(&it.path()) } else { 1 }).sum()
 }
 
-/// `RAFTMQ_LITE_TOPICS` of them: another number shows what they cost.
+/// Creates `RAFTMQ_LITE_TOPICS` lite topics. The shard `large` of `make extended` sets it to 100,000.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hundred_thousand_cost_neither_a_file_nor_a_task_each() {
+async fn many_lite_topics_cost_neither_a_file_nor_a_task_each() {
     let count: usize =
-        std::env::var("RAFTMQ_LITE_TOPICS").map_or(100_000, |text| text.parse().unwrap());
+        std::env::var("RAFTMQ_LITE_TOPICS").map_or(10_000, |text| text.parse().unwrap());
     let cluster = start(1, |topic, _| topic.lite_topics_max = 2_000_000).await;
     let client = &mut cluster.client(0).await;
     subscribe(client, "first", &["warm"]).await;

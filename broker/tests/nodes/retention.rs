@@ -147,12 +147,13 @@ async fn until_deleted(cluster: &Cluster, name: &str, traffic: usize) {
     }
 }
 
-/// A delayed message that waits still when its segment has gone, and the one to which it was carried. `seconds` is how long
-/// it waits, and grows until that is enough.
-async fn send_outlived(cluster: &Cluster, name: &str, seconds: &mut u64) -> Waiting {
-    while *seconds < 200 {
+/// A delayed message that waits still when its segment has gone, and the one to which it was carried. The delay doubles
+/// until it is long enough.
+async fn send_outlived(cluster: &Cluster, name: &str) -> Waiting {
+    let mut seconds = 6;
+    while seconds < 200 {
         let id = format!("{name}-{seconds}");
-        let delayed = send_delayed(cluster, &id, Duration::from_secs(*seconds)).await;
+        let delayed = send_delayed(cluster, &id, Duration::from_secs(seconds)).await;
         for (time, traffic) in [("once", TRAFFIC), ("twice", TRAFFIC_BEYOND_MEMORY)] {
             until_deleted(cluster, &format!("{id}-{time}"), traffic).await;
         }
@@ -163,7 +164,7 @@ async fn send_outlived(cluster: &Cluster, name: &str, seconds: &mut u64) -> Wait
         let mut client = cluster.client(0).await;
         let got = cluster::receive(&mut client, "t", "g", Duration::from_secs(1)).await;
         cluster::ack(&mut client, "t", "g", &got).await;
-        *seconds *= 2;
+        seconds *= 2;
     }
     panic!("segments take too long to go");
 }
@@ -340,48 +341,54 @@ enum Meanwhile {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_waits_outlives_its_segment() {
+    assert_pending_messages_outlive_their_segment(Meanwhile::Nothing).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_waits_outlives_its_segment_and_a_restart() {
+    assert_pending_messages_outlive_their_segment(Meanwhile::Restart).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_waits_outlives_its_segment_and_a_leader_change() {
+    assert_pending_messages_outlive_their_segment(Meanwhile::NewLeader).await;
+}
+
+async fn assert_pending_messages_outlive_their_segment(meanwhile: Meanwhile) {
     let mut cluster = nodes().await;
     create_table(&cluster).await;
-    let mut seconds = 6;
-    for meanwhile in [Meanwhile::Nothing, Meanwhile::Restart, Meanwhile::NewLeader] {
-        let id = |what: &str| format!("{what}-{meanwhile:?}");
-        let to_recall = send_delayed(&cluster, &id("recalled"), Duration::from_secs(3600)).await;
-        let to_commit = send_half(&cluster, &id("committed")).await;
-        let to_roll_back = send_half(&cluster, &id("rolled-back")).await;
-        let delayed = send_outlived(&cluster, &id("delayed"), &mut seconds).await;
-        match meanwhile {
-            Meanwhile::Nothing => (),
-            Meanwhile::Restart => restart(&mut cluster).await,
-            Meanwhile::NewLeader => change_leader(&cluster).await,
-        }
-        assert_found(&cluster, &[&to_recall, &to_commit, &to_roll_back]).await;
-        assert_table(&cluster, &id("readers")).await;
-        recall(&cluster, &to_recall).await;
+    let id = |what: &str| format!("{what}-{meanwhile:?}");
+    let to_recall = send_delayed(&cluster, &id("recalled"), Duration::from_secs(3600)).await;
+    let to_commit = send_half(&cluster, &id("committed")).await;
+    let to_roll_back = send_half(&cluster, &id("rolled-back")).await;
+    let delayed = send_outlived(&cluster, &id("delayed")).await;
+    match meanwhile {
+        Meanwhile::Nothing => (),
+        Meanwhile::Restart => restart(&mut cluster).await,
+        Meanwhile::NewLeader => change_leader(&cluster).await,
+    }
+    assert_found(&cluster, &[&to_recall, &to_commit, &to_roll_back]).await;
+    assert_table(&cluster, &id("readers")).await;
+    recall(&cluster, &to_recall).await;
 
-        assert_delivered(&cluster, &delayed.id, delayed.due_ms).await;
-        assert_history(
-            &cluster,
-            &delayed.id,
-            &[Kind::Stored, Kind::Due, Kind::HandedOut, Kind::Acked],
-        )
+    assert_delivered(&cluster, &delayed.id, delayed.due_ms).await;
+    assert_history(&cluster, &delayed.id, &[Kind::Stored, Kind::Due, Kind::HandedOut, Kind::Acked])
         .await;
 
-        end(&cluster, &to_roll_back.id, TransactionResolution::Rollback).await;
-        let committed_ms = now_ms();
-        end(&cluster, &to_commit.id, TransactionResolution::Commit).await;
-        assert_delivered(&cluster, &to_commit.id, committed_ms).await;
-        let told = [Kind::Stored, Kind::Committed, Kind::HandedOut, Kind::Acked];
-        assert_history(&cluster, &to_commit.id, &told).await;
-        cluster.agree().await;
-        for number in 0..3 {
-            let found = find(&cluster, number, &to_roll_back.id).await;
-            assert_eq!(found.whereabouts(), Whereabouts::RolledBack);
-        }
-        let more =
-            cluster::receive(&mut cluster.client(0).await, "t", "g", Duration::from_millis(300))
-                .await;
-        assert!(more.is_empty(), "{more:?}");
+    end(&cluster, &to_roll_back.id, TransactionResolution::Rollback).await;
+    let committed_ms = now_ms();
+    end(&cluster, &to_commit.id, TransactionResolution::Commit).await;
+    assert_delivered(&cluster, &to_commit.id, committed_ms).await;
+    let told = [Kind::Stored, Kind::Committed, Kind::HandedOut, Kind::Acked];
+    assert_history(&cluster, &to_commit.id, &told).await;
+    cluster.agree().await;
+    for number in 0..3 {
+        let found = find(&cluster, number, &to_roll_back.id).await;
+        assert_eq!(found.whereabouts(), Whereabouts::RolledBack);
     }
+    let more =
+        cluster::receive(&mut cluster.client(0).await, "t", "g", Duration::from_millis(300)).await;
+    assert!(more.is_empty(), "{more:?}");
 }
 
 /// A group that received a message and never came back held the log forever.

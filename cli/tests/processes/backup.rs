@@ -282,7 +282,7 @@ fn the_node_that_is_left_begins_a_new_group_and_others_join_it() {
 
 /// Backs up `BACKUP_GB` GiB of messages (default: 10), and needs four times that in free space.
 #[test]
-#[ignore = "takes minutes: make extended SHARD=disks"]
+#[ignore = "takes minutes: make extended SHARD=large"]
 fn a_large_group_comes_back_whole() {
     let bytes = std::env::var("BACKUP_GB").map_or(10, |it| it.parse::<u64>().unwrap()) << 30;
     let cluster = Cluster::start(1);

@@ -877,7 +877,7 @@ fn a_broker_whose_log_nobody_reads_serves_and_stops() {
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
     cluster.ok("topic create t");
-    cluster.ok("config set log_level debug");
+    cluster.ok("config set log_level trace");
 
     let client = cluster.nodes[0].client();
     let bench = format!(

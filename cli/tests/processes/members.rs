@@ -462,13 +462,11 @@ fn nodes_may_change_their_addresses_one_or_all() {
 
 #[test]
 fn founders_that_die_while_a_group_is_created_end_up_in_one_group() {
-    // Two groups at a time: a machine with few cores has enough to do.
-    let founding = [[0, 400], [200, 600]].map(|moments| {
-        std::thread::spawn(move || moments.into_iter().for_each(found_while_some_die))
+    std::thread::scope(|scope| {
+        for moment in [0, 200, 400, 600] {
+            scope.spawn(move || found_while_some_die(moment));
+        }
     });
-    for founders in founding {
-        founders.join().unwrap();
-    }
 }
 
 /// `moment` milliseconds after all founders run.

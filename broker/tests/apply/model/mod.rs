@@ -15,11 +15,12 @@ use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
 use trial::Trial;
 
-/// Few cases and long ones: each opens five databases. PROPTEST_CASES asks for more.
+/// Few cases and long ones: each opens five databases. The shard `large` of `make extended` sets
+/// `PROPTEST_CASES` to run more.
 fn config() -> ProptestConfig {
     let regressions = FileFailurePersistence::WithSource("regressions");
     let default = ProptestConfig::default();
-    let cases = if std::env::var_os("PROPTEST_CASES").is_some() { default.cases } else { 30 };
+    let cases = if std::env::var_os("PROPTEST_CASES").is_some() { default.cases } else { 8 };
     ProptestConfig {
         cases,
         max_shrink_iters: 2_000,

@@ -273,6 +273,7 @@ const fn well(command: &'static str, cause: &'static str) -> Case {
 }
 
 #[test]
+#[ignore = "starts many clusters at once: make extended SHARD=large"]
 fn at_least_18_of_20_faults_are_named() {
     let (faults, control) = std::thread::scope(|scope| {
         let scenes =
