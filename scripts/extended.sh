@@ -52,7 +52,7 @@ run_shard() {
     sim-selftest) ## the simulation must catch its injected bugs
         chaos-tests/planted-bugs.sh simulation
         ;;
-    simulation) ## ten seeds of each directed plan, and 60 random seeds
+    simulation) ## ten seeds of each directed plan, the seeds that once failed, and 60 more
         simulation/run.sh plans
         ;;
     failover) ## leaders and followers die under the official clients

@@ -20,22 +20,16 @@ build_optimized() {
     build --config simulation/fast.toml
 }
 
-# run_plans SEEDS JOBS: runs every directed plan, JOBS of them at a time.
-run_plans() {
-    "${sim[@]}" plans | awk '{ print $1 }' | xargs -t -n 1 -P "$2" "${sim[@]}" run --seeds "$1" --plan
-}
-
 case ${1:-} in
 quick)
     step "simulation build" build
-    "${sim[@]}" twice --seeds 1..3
-    run_plans 1 2
-    "${sim[@]}" run --seeds "$(awk '/^[0-9]/ { print $1 }' simulation/seeds.txt | paste -sd,)"
+    "${sim[@]}" twice --seeds 1..2
+    "${sim[@]}" run --seeds 1..8
     ;;
 plans)
     build_optimized
-    run_plans 1..10 1
-    "${sim[@]}" run --seeds 1..60
+    "${sim[@]}" plans | awk '{ print $1 }' | xargs -t -n 1 "${sim[@]}" run --seeds 1..10 --plan
+    "${sim[@]}" run --seeds "$(awk '/^[0-9]/ { print $1 }' simulation/seeds.txt | paste -sd,),1..60"
     ;;
 seeds)
     build_optimized
