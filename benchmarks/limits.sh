@@ -22,7 +22,9 @@ run_part() {
         build_client_drivers
         serial_test --test slow_disks old_messages
         serial_test --test failover no_classic_send_fails
-        serial_test --test clients --include-ignored come_when_they_are_due queues_move dead_follower
+        for scenario in come_when_they_are_due queues_move dead_follower; do
+            serial_test --test clients --include-ignored $scenario
+        done
         ;;
     catch-up) serial_test --test migrate --ignored ;;
     console) broker/console/check.sh ;;
@@ -38,8 +40,11 @@ mkdir -p "$CARGO_TARGET_DIR"
 output=$CARGO_TARGET_DIR/limits.log
 for part in "$@"; do run_part "$part"; done | tee "$output"
 
-awk '
-    FNR == NR { if (NF && $1 !~ /^#/) { pattern[++rows] = "^" $1 "$"; limit[rows] = $2 } next }
+awk -v parts=" $* " '
+    FNR == NR {
+        if (index(parts, " " $1 " ")) { pattern[++rows] = "^" $2 "$"; limit[rows] = $3 }
+        next
+    }
     # The test harness may print the name of the test on the same line.
     NF >= 3 && $(NF - 2) == "measured" {
         name = $(NF - 1)
@@ -50,9 +55,13 @@ awk '
         for (i = 1; i <= names; i++) {
             name = order[i]
             for (row = 1; row <= rows && name !~ pattern[row]; row++);
-            verdict = row > rows ? "NO LIMIT" : worst[name] > limit[row] + 0 ? "EXCEEDED" : "ok"
-            failed = failed || verdict != "ok"
+            seen[row] = 1
+            verdict = row > rows ? "no limit" : worst[name] > limit[row] + 0 ? "EXCEEDED" : "ok"
+            failed = failed || verdict == "EXCEEDED"
             printf "%-50s %8s  limit %8s  %s\n", name, worst[name], limit[row], verdict
+        }
+        for (row = 1; row <= rows; row++) {
+            if (!(row in seen)) { print "NOT MEASURED: " pattern[row]; failed = 1 }
         }
         exit failed
     }

@@ -11,9 +11,6 @@
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
-# In a subshell, because common.sh changes the directory.
-(source "$here/../scripts/common.sh" && scripts/setup.sh build && build_release && build_client_drivers)
-
 lab=${K8S_LAB:-$here/../../shared/k8s}
 target=${CARGO_TARGET_DIR:-$here/../target}
 binary=$(realpath -m "${BINARY:-$target/release/raftmq}")
@@ -371,7 +368,14 @@ cannot() { echo "k8s-test cannot run here: $*" >&2; exit 3; }
 main() {
     [ "$(id -u)" -eq 0 ] || cannot "it needs root, to start a Kubernetes"
     [ -x "$lab/up.sh" ] || cannot "no one-node Kubernetes in $lab (set K8S_LAB)"
-    [ -x "$binary" ] && [ -d "$target/clients" ] || cannot "no $binary or $target/clients"
+    # In a subshell, because common.sh changes the directory.
+    (
+        source "$here/../scripts/common.sh"
+        scripts/setup.sh build
+        [ -n "${BINARY:-}" ] || build_release
+        build_client_drivers
+    )
+    [ -x "$binary" ] || cannot "there is no program $binary"
     for part in $parts; do declare -F "part_$part" > /dev/null || cannot "there is no part $part"; done
     # KUBECONFIG, PATH, K8S_NODE, and ctr_ for the lab's containers.
     # shellcheck source=/dev/null

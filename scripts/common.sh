@@ -11,7 +11,7 @@ export CARGO_TARGET_DIR=$PWD/target
 export RUST_LIB_BACKTRACE=0
 # Tools that no system package provides. scripts/setup.sh installs them here.
 TOOLS=${XDG_CACHE_HOME:-$HOME/.cache}/raftmq/tools
-export PATH=$PATH:$TOOLS/bin
+export PATH=$TOOLS/bin:$PATH
 
 fail() {
     echo "error: $*" >&2

@@ -55,10 +55,14 @@ run_shard() {
     simulation) ## ten seeds of each directed plan, the seeds that once failed, and 60 more
         simulation/run.sh plans
         ;;
-    failover) ## leaders and followers die under the official clients
+    failover) ## ten leaders die under the official clients
         build_client_drivers
         build_release
-        cargo_workspace test --test failover -- --nocapture
+        cargo_workspace test --test failover -- --nocapture --test-threads 1
+        ;;
+    client-failover) ## consumers and ordered producers, while a broker or a consumer dies
+        build_client_drivers
+        build_release
         cargo_workspace test --test clients -- --ignored --nocapture
         ;;
     disks) ## slow and full disks; needs root

@@ -84,6 +84,7 @@ from_conda() {
     run micromamba create --quiet --yes --prefix "$TOOLS/$1" --channel conda-forge "$2" || return 1
     mkdir -p "$TOOLS/bin"
     ln -sf "$TOOLS/$1/bin/$1" "$TOOLS/bin/$1"
+    hash -r
 }
 
 # conda_tool PROGRAM PACKAGE: requires a tool that Debian and Fedora do not both package.
@@ -102,6 +103,10 @@ require_rust() {
     has cargo || fail "Rust is missing; install Rust $wanted or later from https://rustup.rs"
     [ "$(rustc --version | version_number)" -ge "$(version_number <<< "$wanted")" ] \
         || fail "$(rustc --version) is older than Rust $wanted; run: rustup update"
+}
+
+has_go() {
+    has go && [ "$(go version | version_number)" -ge $GO_MIN ]
 }
 
 has_libclang() {
@@ -170,14 +175,19 @@ require() {
         { cargo clippy --version && cargo fmt --version; } &> /dev/null \
             || run rustup component add clippy rustfmt
         ;;
-    java) has javac mvn || add "default-jdk-headless maven" "java-devel maven" ;;
+    java)
+        has javac mvn || add "default-jdk-headless maven" "java-devel maven"
+        install_packages
+        [ "$(javac -version 2>&1 | version_number)" -ge 1700 ] \
+            || fail "$(javac -version 2>&1) is older than Java 17; put a newer JDK first in PATH"
+        ;;
     node) has node npm || add "nodejs npm" "nodejs npm" ;;
     python) python3 -c 'import ensurepip' 2> /dev/null || add "python3 python3-venv" python3 ;;
     go)
-        has go || from_conda go go-nocgo || add golang-go golang
+        has_go || from_conda go go-nocgo || add golang-go golang
         install_packages
-        [ "$(go version | version_number)" -ge $GO_MIN ] \
-            || fail "$(go version) is older than Go 1.21; put a newer Go first in PATH"
+        has_go || fail "$(go version) is older than Go 1.21; put a newer Go first in PATH," \
+            "or install micromamba so that this script can"
         ;;
     prometheus) has prometheus promtool || add prometheus prometheus ;;
     browser)

@@ -59,3 +59,5 @@ jobs:
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" make extended SHARD="$SHARD"
         env:
           SHARD: ${{ matrix.shard }}
+          # The default of 10 needs more disk space than a hosted runner has.
+          BACKUP_GB: 1

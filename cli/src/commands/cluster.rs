@@ -826,13 +826,18 @@ mod tests {
     #[test]
     fn an_upgrade_that_is_not_finished_shows_who_is_behind() {
         let mut members = vec![member(1, 10, 7), member(2, 10, 7), member(3, 10, 7)];
-        let levels = |members: &[MemberStatus]| broker_group_text(&view(members.to_vec()));
-        assert!(levels(&members).contains("voters, feature level 0\n"));
-        for member in &mut members[..2] {
+        let levels = |members: &[MemberStatus]| {
+            broker_group_text(&BrokerGroupView { feature_level: 1, ..view(members.to_vec()) })
+        };
+        for member in &mut members {
             member.status.as_mut().unwrap().feature_level = 1;
         }
+        assert!(levels(&members).contains("voters, feature level 1\n"));
+        for member in &mut members[..2] {
+            member.status.as_mut().unwrap().feature_level = 2;
+        }
         let text = levels(&members);
-        assert!(text.contains("feature level 0 (1 as soon as node 3 has it)\n"), "{text}");
+        assert!(text.contains("feature level 1 (2 as soon as node 3 has it)\n"), "{text}");
     }
 
     #[test]

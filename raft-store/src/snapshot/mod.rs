@@ -652,9 +652,11 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let snapshots = SnapshotDirectory::open(directory.path().to_owned()).unwrap();
         assert_eq!(snapshots.pause(), Duration::ZERO);
+        let built = Instant::now();
         snapshots.note_built(Duration::from_millis(50));
         let pause = snapshots.pause();
-        assert!(pause > Duration::from_millis(500) && pause < Duration::from_secs(1), "{pause:?}");
+        assert!(pause + built.elapsed() > Duration::from_millis(500), "{pause:?}");
+        assert!(pause < Duration::from_secs(1), "{pause:?}");
         snapshots.note_built(Duration::from_secs(60));
         assert!(snapshots.pause() <= PAUSE_MAX, "the log has to make room");
     }

@@ -263,8 +263,9 @@ mod tests {
         assert_eq!(pace(Some(200)).page(), 20);
         assert_eq!(pace(Some(1_000_000)).page(), PAGE_MAX);
         assert_eq!(pace(None).pause(1_000), Duration::ZERO);
-        let pause = pace(Some(100)).pause(200);
-        assert!(pause > Duration::from_secs(1) && pause <= Duration::from_secs(2), "{pause:?}");
+        let limited = pace(Some(100));
+        let (pause, wanted) = (limited.pause(200), Duration::from_secs(2));
+        assert!(pause <= wanted && pause + limited.started.elapsed() >= wanted, "{pause:?}");
     }
 
     #[test]
