@@ -28,7 +28,7 @@ struct Bug {
 }
 
 /// Runs the drill of each bug until it fails, with at most `attempts` seeds, `jobs` bugs at a time, and prints what came
-/// of it. Returns for each bug whether it was caught.
+/// of it. Returns for each bug whether it was caught, in the order of completion.
 pub async fn run(
     runs: &Path,
     only: &[String],
@@ -51,7 +51,7 @@ pub async fn run(
             eprintln!("{name:<32} {drill:<20} {verdict} after {seconds} s: {note}");
             Ok(caught.is_ok())
         })
-        .buffered(jobs)
+        .buffer_unordered(jobs)
         .try_collect()
         .await
 }
