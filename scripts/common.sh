@@ -62,5 +62,5 @@ raise_descriptor_limit() {
 
 # list_cases FILE: prints the `case` labels of a script that end in a `##` comment.
 list_cases() {
-    awk -F '\\) ## ' '/^ *[][a-z0-9-]+\) ## / { sub(/^ */, "", $1); printf "  %-18s %s\n", $1, $2 }' "$1"
+    awk -F '\\) ## ' '/^ *[][a-z0-9-]+\) ## / { sub(/^ */, "", $1); printf "  %-21s %s\n", $1, $2 }' "$1"
 }

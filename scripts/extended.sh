@@ -46,8 +46,8 @@ run_shard() {
     messages-[1-2]) ## every fault with every message type; needs root
         chaos_shard messages "${1#messages-}/2"
         ;;
-    chaos-selftest) ## the drills must catch every injected bug; needs root
-        chaos-tests/planted-bugs.sh chaos
+    chaos-selftest-[1-2]) ## the drills must catch every injected bug; needs root
+        chaos-tests/planted-bugs.sh chaos --shard "${1#chaos-selftest-}/2"
         ;;
     sim-selftest) ## the simulation must catch its injected bugs
         chaos-tests/planted-bugs.sh simulation

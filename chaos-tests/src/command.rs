@@ -2,7 +2,6 @@
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
@@ -14,7 +13,7 @@ use raftmq_chaos_tests::report::Run;
 use raftmq_chaos_tests::rocketmq::Cluster;
 use raftmq_chaos_tests::rocketmq::config::Setting;
 use raftmq_chaos_tests::rocketmq::single::RocketMq;
-use raftmq_chaos_tests::{compare, history, probe, selftest};
+use raftmq_chaos_tests::{Shard, compare, history, probe, selftest};
 
 /// Prints a line. A closed pipe, as in `chaos list | head`, is not an error.
 macro_rules! say {
@@ -97,10 +96,13 @@ enum Verb {
         /// Its history.jsonl, beside its report.json
         history: PathBuf,
     },
-    /// Show that planted bugs are caught (`make extended SHARD=chaos-selftest`)
+    /// Show that planted bugs are caught (`chaos-tests/planted-bugs.sh chaos`)
     Selftest {
         /// Only these bugs
         bugs: Vec<String>,
+        /// Check only every Nth bug, beginning with the Kth
+        #[arg(long, default_value = "1/1", value_name = "K/N")]
+        shard: Shard,
         /// Seed of everything random
         #[arg(long, default_value_t = 1)]
         seed: u64,
@@ -171,8 +173,9 @@ pub async fn run(cli: Cli) -> anyhow::Result<Verdict> {
             say!("{passed} of {} checkers pass", findings.len());
             Ok(Verdict::worst(findings.iter().map(|finding| finding.verdict)))
         }
-        Verb::Selftest { bugs, seed, jobs } => {
-            let results = selftest::run(&book.runs, &bugs, ATTEMPTS_MAX, seed, jobs.into()).await?;
+        Verb::Selftest { bugs, shard, seed, jobs } => {
+            let results =
+                selftest::run(&book.runs, &bugs, shard, ATTEMPTS_MAX, seed, jobs.into()).await?;
             ensure!(!results.is_empty(), "there is no such bug");
             let caught = results.iter().filter(|is_caught| **is_caught).count();
             say!("{caught} of {} planted bugs were caught", results.len());
@@ -204,26 +207,6 @@ fn find(name: &str) -> anyhow::Result<Drill> {
 
 /// Seeds that are tried for a drill of a suite whose verdict is unknown, and for a planted bug.
 const ATTEMPTS_MAX: u64 = 3;
-
-/// One of `count` disjoint parts of a suite.
-#[derive(Clone, Copy)]
-struct Shard {
-    /// From 1 to `count`.
-    number: usize,
-    count: usize,
-}
-
-impl FromStr for Shard {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        text.split_once('/')
-            .and_then(|(number, count)| number.parse().ok().zip(count.parse().ok()))
-            .filter(|(number, count)| (1..=*count).contains(number))
-            .map(|(number, count)| Self { number, count })
-            .ok_or_else(|| "expected K/N with K from 1 to N, such as 2/4".to_owned())
-    }
-}
 
 /// How a suite is run.
 struct Suite {
@@ -264,8 +247,7 @@ impl Book {
     async fn suite(&self, name: &str, suite: &Suite) -> anyhow::Result<Verdict> {
         let drills = drill::suite(name).context("suites are smoke, ci and messages")?;
         let begin = Instant::now();
-        let Shard { number, count } = suite.shard;
-        let verdicts = stream::iter(drills.iter().skip(number - 1).step_by(count))
+        let verdicts = stream::iter(suite.shard.select(&drills))
             .map(async |drill| {
                 if let Some(missing) = probe::missing(drill.needs).filter(|_| suite.allow_missing) {
                     say!("{:<42} SKIPPED  this machine lacks {missing}", drill.name);

@@ -37,7 +37,9 @@ pub mod process;
 pub mod report;
 pub mod rocketmq;
 pub mod selftest;
+mod shard;
 mod wait;
 
+pub use shard::Shard;
 use wait::must;
 pub use wait::{Unmet, report_measurement, until};

@@ -1,7 +1,7 @@
 //! Shows that the harness catches bugs: each planted bug of the product must fail its drill.
 //!
 //! A checker that passes everything fails here. Needs a `raftmq` that was built with planted bugs
-//! (`make extended SHARD=chaos-selftest`); the table in `docs/planted-bugs.md` names the drill that should catch each, and the checkers
+//! (`chaos-tests/planted-bugs.sh chaos`); the table in `docs/planted-bugs.md` names the drill that should catch each, and the checkers
 //! that count: others may fail on a busy machine without the bug.
 
 use std::path::Path;
@@ -12,7 +12,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::check::{Finding, Verdict};
 use crate::drill::{self, Drill, Options};
-use crate::probe;
+use crate::{Shard, probe};
 
 /// Tells a process of the product which bug it has.
 const VARIABLE: &str = "RAFTMQ_PLANTED_BUG";
@@ -32,16 +32,17 @@ struct Bug {
 pub async fn run(
     runs: &Path,
     only: &[String],
+    shard: Shard,
     attempts: u64,
     seed: u64,
     jobs: usize,
 ) -> anyhow::Result<Vec<bool>> {
     ensure!(
         drill::subject()?.contains("planted bugs"),
-        "this raftmq has no planted bugs; `make extended SHARD=chaos-selftest` builds one that has"
+        "this raftmq has no planted bugs; `chaos-tests/planted-bugs.sh chaos` builds one that has"
     );
     let wanted = |bug: &Bug| only.is_empty() || only.iter().any(|name| name == bug.name);
-    stream::iter(bugs().filter(wanted))
+    stream::iter(shard.select(bugs().filter(wanted)))
         .map(async |bug| {
             let begin = Instant::now();
             let caught = catch(runs, &bug, attempts, seed).await?;
