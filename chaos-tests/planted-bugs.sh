@@ -25,7 +25,7 @@ create_copy() {
     git -C "$copy.new" apply --quiet --reject "$patch" || status=$?
     # Unchanged files keep their modification time, so that Cargo rebuilds only what changed.
     (cd "$copy.new" && git ls-files --cached --others) | while read -r file; do
-        if cmp -s "$copy.new/$file" "$copy/$file"; then
+        if [ -f "$copy/$file" ] && cmp -s "$copy.new/$file" "$copy/$file"; then
             touch --reference="$copy/$file" "$copy.new/$file"
         else
             touch --no-dereference "$copy.new/$file"

@@ -109,7 +109,8 @@ async fn ten_leaders_die(
         println!("{name}: {failed} of {} sends failed; ms without one: {gaps_ms:?}", sends.len());
         ensure!(lost.is_empty(), "{name}: acknowledged and lost: {lost:?}");
         ensure!(stored_twice.is_empty(), "{name}: stored twice: {stored_twice:?}");
-        ensure!(*failed <= failed_max(client), "{name}: {failed} sends failed");
+        let errors = Vec::from_iter(sends.iter().filter_map(|send| send.error.as_ref()).take(10));
+        ensure!(*failed <= failed_max(client), "{name}: {failed} sends failed: {errors:#?}");
         let longest_ms = gaps_ms.iter().copied().max().unwrap_or(0);
         report_measurement(&format!("{scratch}_{name}_send_gap_ms"), longest_ms.into());
         if let Some(readers) = readers {

@@ -1,5 +1,7 @@
 //! The raftmq binary: servers, operator commands and benchmarks.
 
+#![allow(rustdoc::invalid_html_tags, reason = "the doc comments of arguments are `--help` text")]
+
 mod bench;
 mod commands;
 mod config;
