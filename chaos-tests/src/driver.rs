@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,7 +31,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 const INVISIBLE: Duration = Duration::from_secs(30);
 /// Messages that a simple consumer asks for at once.
 const BATCH: usize = 16;
-/// Bodies that an error shows.
+/// The number of bodies or log lines that an error shows.
 const SHOWN: usize = 30;
 
 /// An official client.
@@ -176,6 +176,8 @@ pub struct Driver {
     output: Arc<Mutex<Output>>,
     next: AtomicU64,
     name_server: String,
+    /// The file that receives the standard error of the process.
+    error_log: PathBuf,
 }
 
 /// What the process has written.
@@ -207,7 +209,8 @@ impl Driver {
     /// Starts a process for clients that know `name_server`. Its logs go to `directory`.
     pub fn start(client: Client, name_server: &str, directory: &Path) -> anyhow::Result<Self> {
         std::fs::create_dir_all(directory)?;
-        let errors = File::create(directory.join("errors.log"))?;
+        let error_log = directory.join("errors.log");
+        let errors = File::create(&error_log)?;
         let mut process = client
             .script("run")?
             .current_dir(directory)
@@ -221,7 +224,15 @@ impl Driver {
         let told = output.clone();
         std::thread::spawn(move || listen(written, &told));
         let (name_server, next) = (name_server.to_owned(), AtomicU64::new(1));
-        Ok(Self { client, process, commands: commands.into(), output, next, name_server })
+        Ok(Self {
+            client,
+            process,
+            commands: commands.into(),
+            output,
+            next,
+            name_server,
+            error_log,
+        })
     }
 
     /// Carries out a command with the client `id`; returns the answer. The root cause of an error is the client's own.
@@ -274,10 +285,14 @@ impl Driver {
         }
     }
 
-    /// Fails if the process has ended.
+    /// Fails if the process has exited. The error quotes the start of its standard error.
     pub fn ensure_alive(&self) -> anyhow::Result<()> {
-        ensure!(!self.output.lock().has_ended, "the {} driver has ended", self.client.name());
-        Ok(())
+        if !self.output.lock().has_ended {
+            return Ok(());
+        }
+        let errors = std::fs::read_to_string(&self.error_log).unwrap_or_default();
+        let start: Vec<&str> = errors.lines().take(SHOWN).collect();
+        bail!("the {} driver has exited: {}", self.client.name(), start.join("\n"))
     }
 
     /// Starts a producer for a topic.

@@ -1,6 +1,6 @@
 //! What applications do with official clients, of both protocols, in each version that matters.
 //!
-//! All scenarios share a cluster of three brokers, on topics and groups of their own, and one process for each client.
+//! All scenarios share a cluster of three brokers, on topics and groups of their own, and most clients use one process for all of them.
 //! `docs/clients.md` has a line for each.
 
 mod cross;
@@ -262,11 +262,21 @@ impl Bench {
                 warm_up(cluster, &driver).await?;
                 anyhow::Ok(driver)
             });
-            let (driver, directory) = (driver.await?, self.directory.as_path());
+            let (shared, directory) = (driver.await?, self.directory.as_path());
+            // In `rocketmq-client-go` 2.1.2, `Shutdown` closes a channel that `putMessage` may be
+            // about to send on, and the panic ends the process. Each of its scenarios therefore
+            // has its own process, which is killed instead of shut down.
+            let own = (client == Client::ClassicGo)
+                .then(|| {
+                    start_driver(client, cluster, &directory.join(client.name()).join(scenario))
+                })
+                .transpose()?;
+            let driver = own.as_ref().unwrap_or(shared);
             let stage = Stage { cluster, driver, client, directory, scenario };
             let outcome = timeout(SCENARIO_LIMIT, act(&stage)).await;
             let outcome = outcome.unwrap_or_else(|_| Err(anyhow::anyhow!("it does not end")));
-            driver.stop_all(&stage.name(""));
+            shared.stop_all(&stage.name(""));
+            let outcome = outcome.or_else(|error| driver.ensure_alive().and(Err(error)));
             outcome.map_err(|error| error.context(format!("logs: {}", directory.display())))
         })
     }
