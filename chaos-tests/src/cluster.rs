@@ -354,16 +354,33 @@ impl Cluster {
     }
 
     /// Waits until one broker leads and a majority follows it; returns its number.
+    ///
+    /// It asks each running broker in turn, because a broker behind a throttled link may time out
+    /// when it requests the status of a healthy leader.
     pub async fn leader(&self) -> anyhow::Result<usize> {
         until("a leader", PATIENCE, async || {
-            let statuses = self.status().await?;
-            let leader = leading(&statuses).context("nobody leads")?;
-            let same = |status: &&wire::NodeStatusResponse| status.leader_id == leader.node_id;
-            let followers = statuses.iter().filter(same).count();
-            ensure!(followers * 2 > self.size(), "{followers} nodes know the leader");
-            Ok(leader.node_id as usize - 1)
+            let mut found = Err(anyhow::anyhow!("no broker runs"));
+            for node in self.brokers.iter().filter(|node| node.process.is_some()) {
+                found = self.leader_seen_by(node).await;
+                if found.is_ok() {
+                    break;
+                }
+            }
+            found
         })
         .await
+    }
+
+    async fn leader_seen_by(&self, node: &Node) -> anyhow::Result<usize> {
+        let mut admin = AdminClient::new(connect(&node.address(node.admin_port)).await?);
+        let members =
+            admin.cluster_status(wire::ClusterStatusRequest {}).await?.into_inner().members;
+        let statuses = Vec::from_iter(members.into_iter().filter_map(|member| member.status));
+        let leader = leading(&statuses).context("nobody leads")?;
+        let same = |status: &&wire::NodeStatusResponse| status.leader_id == leader.node_id;
+        let followers = statuses.iter().filter(same).count();
+        ensure!(followers * 2 > self.size(), "{followers} nodes know the leader");
+        Ok(leader.node_id as usize - 1)
     }
 
     /// Hands leadership to a broker, and waits until it leads.
