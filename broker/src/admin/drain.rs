@@ -191,18 +191,40 @@ async fn taker(
     Ok(having.into_iter().next().or_else(|| others.iter().max_by_key(rank).cloned()))
 }
 
+/// Counts the messages in those queues and lite topics of a topic that a consumer group has not begun to read. Without a
+/// group, it counts all messages. It releases the state lock between steps, because there may be millions of lite topics.
+fn unread_count(node: &Node, topic_id: u32, group_id: Option<u32>) -> u64 {
+    let (mut count, mut from) = (0, 0);
+    loop {
+        let state = node.state.read();
+        let Some(topic) = state.topics.get(&topic_id) else { return count };
+        let consumption = group_id.and_then(|id| state.consumptions.get(&(id, topic_id)));
+        let is_all = state.step(topic.queues_from(from), |(queue_id, queue)| {
+            from = queue_id.saturating_add(1);
+            if consumption.is_none_or(|it| it.progress(queue_id).is_none()) {
+                count += queue.count_from(queue.min);
+            }
+        });
+        if is_all {
+            return count;
+        }
+    }
+}
+
 /// What is still to be consumed, delivered or looked at.
 fn left(node: &Node) -> wire::DrainBrokerGroupResponse {
     let ids = node.state.consumed();
     let consumed: HashSet<u32> = ids.iter().map(|ids| ids.1).collect();
-    let lags = ids.into_iter().filter_map(|ids| Lag::of(node, ids)).map(|lag| wire::Backlog {
-        count: lag.ready + lag.inflight,
-        consumer_group: lag.group,
-        topic: lag.topic,
+    let lags = ids.into_iter().filter_map(|ids| {
+        // Counted before the lag: a queue that the group begins meanwhile then counts twice instead of not at all.
+        let unread = unread_count(node, ids.1, Some(ids.0));
+        let lag = Lag::of(node, ids)?;
+        let count = unread + lag.ready + lag.inflight;
+        Some(wire::Backlog { count, consumer_group: lag.group, topic: lag.topic })
     });
     let mut backlogs = Vec::from_iter(lags);
     let (mut dead_letter_count, mut compacted_topics) = (0, Vec::new());
-    backlogs.extend(node.state.in_topics(|topic| {
+    let without_consumers = node.state.in_topics(|topic| {
         let count = topic.queues.iter().map(|queue| queue.count_from(queue.min)).sum::<u64>();
         if topic.is_of_dead_letters() {
             dead_letter_count += count;
@@ -213,8 +235,12 @@ fn left(node: &Node) -> wire::DrainBrokerGroupResponse {
             return None;
         }
         let is_unread = !consumed.contains(&topic.record.id) && topic.moved_to == 0;
-        let topic = topic.record.name.clone();
-        is_unread.then(|| wire::Backlog { count, topic, consumer_group: String::new() })
+        is_unread.then(|| topic.record.clone())
+    });
+    backlogs.extend(without_consumers.iter().map(|topic| wire::Backlog {
+        count: unread_count(node, topic.id, None),
+        topic: topic.name.clone(),
+        consumer_group: String::new(),
     }));
     backlogs.retain(|backlog| backlog.count > 0);
     backlogs.sort_by_key(|backlog| Reverse(backlog.count));
@@ -358,6 +384,44 @@ mod tests {
         join_all(fill).await;
         let ids = Vec::from_iter(movable(&node, false).iter().map(|topic| topic.id));
         assert_eq!((ids[0], ids.len()), (MOVED_MAX as u32 + 1, MOVED_MAX));
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn unread_lite_topics_count_with_and_without_subscribers() {
+        let (node, raft, _directory) = assemble_alone().await;
+        node.until_leading().await;
+        let parent = wire::CreateTopic {
+            name: "chats".to_owned(),
+            message_types: vec![MessageType::Lite.into()],
+            ..Default::default()
+        };
+        let group = wire::CreateGroup { name: "g".to_owned(), ..Default::default() };
+        let lite = wire::CreateLiteTopics { topic_id: 1, names: vec!["a".into(), "b".into()] };
+        let messages = [0_u32, 1].map(|number| NewMessage {
+            queue_id: state::LITE_QUEUES_FROM + number,
+            message_id: number.to_string().into(),
+            ..NewMessage::default()
+        });
+        for command in [
+            Command::CreateTopic(parent),
+            Command::CreateGroup(group),
+            Command::CreateLiteTopics(lite),
+            Command::Send(Send { topic_id: 1, messages: messages.to_vec() }),
+        ] {
+            change(&node, &command).await.unwrap();
+        }
+        assert_eq!(left(&node).unconsumed_count, 2);
+        let subscribe = wire::SubscribeLite {
+            group_id: 1,
+            topic_id: 1,
+            client_id: "c".to_owned(),
+            added: vec!["a".to_owned()],
+            ..Default::default()
+        };
+        change(&node, &Command::SubscribeLite(subscribe)).await.unwrap();
+        assert_eq!(left(&node).unconsumed_count, 2, "nobody has subscribed to b");
+        assert_eq!(node.state.read().unconsumed_count(1), 2);
         raft.shutdown().await;
     }
 }

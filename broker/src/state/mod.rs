@@ -193,6 +193,12 @@ impl Topic {
         }
     }
 
+    /// Its queues from `queue_id` on, including those of its lite topics, in the order of their ids.
+    pub(crate) fn queues_from(&self, queue_id: u32) -> impl Iterator<Item = (u32, &Queue)> {
+        let lite = self.lite.each_from(queue_id).map(|(queue_id, lite)| (queue_id, &lite.queue));
+        (0_u32..).zip(&self.queues).skip(queue_id as usize).chain(lite)
+    }
+
     /// Whether its messages belong to lite topics.
     pub(crate) fn is_lite(&self) -> bool {
         self.takes(MessageType::Lite)
@@ -342,16 +348,16 @@ impl State {
     }
 
     /// Messages of a topic that a consumer group has not consumed, counted for each group; all messages, if none consumes
-    /// from it. Not for lite topics.
+    /// from it.
     pub(crate) fn unconsumed_count(&self, topic_id: u32) -> u64 {
-        let queues = self.topics.get(&topic_id).map_or(&[][..], |topic| &topic.queues);
+        let Some(topic) = self.topics.get(&topic_id) else { return 0 };
         let mut consumptions = self.consumptions.of_topic(topic_id).peekable();
         if consumptions.peek().is_none() {
-            return queues.iter().map(|queue| queue.max - queue.min).sum();
+            return topic.queues_from(0).map(|(_, queue)| queue.max - queue.min).sum();
         }
         let mut count = 0;
         for (_, own) in consumptions {
-            for (queue_id, queue) in (0..).zip(queues) {
+            for (queue_id, queue) in topic.queues_from(0) {
                 count += match own.progress(queue_id) {
                     Some(it) => queue.max.saturating_sub(it.next_offset) + it.unconsumed_count(),
                     None => queue.max - queue.min,
