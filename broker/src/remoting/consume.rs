@@ -323,7 +323,7 @@ async fn group_offset(session: &Session, caller: &Caller, request: &Frame) -> Re
         topic: request.text("topic").to_owned(),
         group: request.text("consumerGroup").to_owned(),
         queue_id: session.queue(request)?.number().into(),
-        whole_if_younger: true,
+        whole_if_younger: request.text("setZeroIfNotFound") != "false",
     };
     Ok(session.service.call(caller, &get).await?)
 }

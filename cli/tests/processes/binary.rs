@@ -606,6 +606,36 @@ fn a_message_is_found_with_its_history() {
 }
 
 #[test]
+fn a_mirror_resumes_in_a_queue_that_was_empty_when_it_stopped() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = ["--auto-create-topics=false"];
+    let (_east, east) = start_dev(&dir.path().join("east"), &options);
+    let (_west, west) = start_dev(&dir.path().join("west"), &options);
+    let [one, other] = [east, west].map(|port| format!("127.0.0.1:{port}"));
+    let sites = [east, west].map(commands_of);
+    let mirror = || Server::start(&mut command(&["mirror", &one, &other, "--interval=200ms"]));
+    for (admin, _) in &sites {
+        admin("topic create orders --queues 1").json();
+    }
+    let killed = mirror();
+    // The mirror has recorded the pair when its consumer group consumes the topic in both clusters.
+    for (admin, _) in &sites {
+        let is_known = || admin("topic describe orders").out().contains("RAFTMQ_MIRROR_");
+        cluster::wait_for("the pair is known", || is_known().then_some(()));
+    }
+    drop(killed);
+
+    for (_, client) in &sites {
+        retry(|| client("message send orders x")).json();
+    }
+    let _mirror = mirror();
+    for (admin, _) in &sites {
+        let count = || admin("message peek orders --count 10").json().as_array().map(Vec::len);
+        cluster::wait_for("both messages are there", || (count() == Some(2)).then_some(()));
+    }
+}
+
+#[test]
 fn consumers_go_on_in_the_other_cluster_of_a_mirror_that_was_killed() {
     let dir = tempfile::tempdir().unwrap();
     let options = ["--auto-create-topics=false"];
@@ -702,7 +732,7 @@ fn consumers_go_on_in_the_other_cluster_of_a_mirror_that_was_killed() {
         assert_eq!(admin(&format!("group delete {name}")).code(), 0);
     }
     let mut mirror = mirror();
-    mirror.wait_for("nothing says which are copies: delete topic orders in one of them");
+    mirror.wait_for("the mirror has no record of which are copies");
     assert_eq!(other_admin("topic delete orders").code(), 0);
     mirror.wait_for("orders: 42 copied, 0 left");
     assert_eq!(bodies(&other_admin(peek).out()).len(), 42);

@@ -132,7 +132,21 @@ pub async fn get(
     group: &str,
     queue: &Queue,
 ) -> Result<Option<i64>, CallError> {
+    query(cluster, queue, about(codes::QUERY_CONSUMER_OFFSET, topic, group, queue)).await
+}
+
+/// Like [`get`], but only an offset that was committed: brokers otherwise answer 0 for a topic that is younger than the group.
+pub async fn committed(
+    cluster: &Cluster,
+    topic: &str,
+    group: &str,
+    queue: &Queue,
+) -> Result<Option<i64>, CallError> {
     let ask = about(codes::QUERY_CONSUMER_OFFSET, topic, group, queue);
+    query(cluster, queue, ask.with("setZeroIfNotFound", false)).await
+}
+
+async fn query(cluster: &Cluster, queue: &Queue, ask: Frame) -> Result<Option<i64>, CallError> {
     match cluster.ask_broker(&queue.broker, ask).await {
         Ok(answer) => Ok(answer.number("offset")),
         Err(error) if error.is(codes::QUERY_NOT_FOUND) => Ok(None),

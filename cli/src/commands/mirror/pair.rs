@@ -1,7 +1,8 @@
 //! One queue in both clusters: what comes into it in one is copied to the other, and never back.
 //!
 //! Each direction stores its progress in its source cluster, as the offset of a consumer group that the two clusters
-//! have for this. So their metrics tell how far the mirror is behind.
+//! have for this. So their metrics tell how far the mirror is behind. A pair is known when that group has an offset in both
+//! clusters, even if it is 0. The mirror commits both offsets before it copies the first message.
 
 use std::convert::Infallible;
 use std::ops::Range;
@@ -129,8 +130,10 @@ impl Pair {
         let (one, other) = tokio::try_join!(self.range(0), self.range(1))?;
         let ranges = [one, other];
         let (one, other) = tokio::try_join!(self.noted(0, &group), self.noted(1, &group))?;
-        // A recreated queue has no offsets.
+        let order = if one.is_some() { [0_usize, 1] } else { [1, 0] };
+        // A recreated queue has no offsets. Nothing was copied from or to a queue that never had a message.
         let noted = one.zip(other).map(|(one, other)| [one, other]);
+        let noted = noted.filter(|_| ranges.iter().all(|range| range.end > 0));
         let is_new = noted.is_none() && ranges.iter().any(Range::is_empty);
         let (one, other) = tokio::try_join!(
             copies[0].copied_until(&ranges[1]),
@@ -146,8 +149,9 @@ impl Pair {
                 && copies[1 - way].copied_until(&(start..start + 1)).await?.is_none()
             {
                 return Err(CallError::Impossible(format!(
-                    "queue {} of broker {} has messages in both clusters, and nothing says which are copies: delete \
-                     topic {} in one of them, and it is copied there",
+                    "queue {} of broker {} has messages in both clusters, and the mirror has no record of which are \
+                     copies. Each cluster may have the only copy of some. Stop the producers of topic {} in one cluster \
+                     and let its consumers read it to the end there; only then delete it there, and the mirror refills it",
                     self.queues[0].id, self.queues[0].broker, self.topic
                 )));
             }
@@ -161,6 +165,15 @@ impl Pair {
             }
             if is_new {
                 known.stretches.begin(start, ranges[1 - way].start);
+            }
+        }
+        if noted.is_none() {
+            // An outdated offset is replaced first. Otherwise a crash in between would leave it in a known pair.
+            for way in order {
+                let next = self.ways[way].lock().next;
+                let (cluster, queue) = (&self.clusters[way], &self.queues[way]);
+                offsets::set(cluster, &self.topic, &group, queue, next.max(ranges[way].start))
+                    .await?;
             }
         }
         Ok((group, copies))
@@ -181,13 +194,12 @@ impl Pair {
     /// Up to where the queue is in the other cluster, if it was noted. Makes the group that notes it.
     async fn noted(&self, at: usize, group: &str) -> Result<Option<i64>, CallError> {
         let cluster = &self.clusters[at];
-        match offsets::get(cluster, &self.topic, group, &self.queues[at]).await {
+        match offsets::committed(cluster, &self.topic, group, &self.queues[at]).await {
             Err(error) if error.is(codes::SUBSCRIPTION_GROUP_NOT_EXIST) => {
                 settings::create_group(cluster, &json!({ "groupName": group })).await?;
                 Ok(None)
             }
-            // Brokers say 0 of a topic that is younger than the group.
-            noted => Ok(noted?.filter(|offset| *offset > 0)),
+            noted => noted,
         }
     }
 
