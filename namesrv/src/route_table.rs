@@ -1,6 +1,6 @@
 //! Who serves what: the latest word of each broker group's leader.
 //!
-//! Invariants: a name belongs to the group that registered it first, until that group is gone; of this
+//! Invariants: a name belongs to the group id that registered it first, until no node reports with that id; of this
 //! group the registration with the highest (term, revision) is kept, and in one term only from one
 //! leader; a copy of its data that runs elsewhere gets no routes while the group itself reports; what
 //! was not renewed within its time to live is never handed out; the numbers of groups, members and topics
@@ -167,15 +167,6 @@ struct Owner {
     topics: Arc<Topics>,
     /// The leader of another group that was refused, and when.
     refused: Option<(String, Instant)>,
-}
-
-/// A group that has a name and has been silent for so long that it may be gone.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SilentOwner {
-    /// Its id.
-    pub group_id: u64,
-    /// Where its members were, as far as the group that wants the name is not there itself.
-    pub addresses: Vec<String>,
 }
 
 /// What a registration did.
@@ -358,29 +349,11 @@ impl RouteTable {
         Ok(accepted)
     }
 
-    /// The group that has the name of `route`, if it is another one that may be gone. Whether it is,
-    /// [`Self::release`] must be told by a caller that can ask at its addresses.
-    pub fn silent_owner(&self, route: &GroupRoute, now: Instant) -> Option<SilentOwner> {
-        let owner = self.owners.get(&route.group)?;
-        if owner.group_id == route.group_id
-            || self.live(now).any(|it| it.route.group == route.group)
-        {
-            return None;
-        }
-        let newcomer = |address: &&String| {
-            route.members.iter().any(|member| member.client_address == **address)
-        };
-        let addresses: Vec<String> =
-            owner.addresses.iter().filter(|address| !newcomer(address)).cloned().collect();
-        // A group that was recreated where the old one was need not wait.
-        let waits = !addresses.is_empty() && now < owner.heard + NAME_KEPT;
-        (!waits).then_some(SilentOwner { group_id: owner.group_id, addresses })
-    }
-
-    /// Takes the name `group` from the group with this id.
-    pub fn release(&mut self, group: &str, group_id: u64) {
-        if self.owners.get(group).is_some_and(|owner| owner.group_id == group_id) {
-            self.owners.remove(group);
+    /// Lets a group that has no leader keep its name. One of its members has reported, with the id of the group.
+    pub fn keep_name(&mut self, route: &GroupRoute, now: Instant) {
+        let owner = self.owners.get_mut(&route.group);
+        if let Some(owner) = owner.filter(|owner| owner.group_id == route.group_id) {
+            owner.heard = now;
         }
     }
 
@@ -398,8 +371,11 @@ impl RouteTable {
         let is_there = |member: &RouteMember| owner.addresses.contains(&member.client_address);
         let is_same = owner.group_id == route.group_id;
         let is_older = route.group_id < owner.group_id;
-        let has_moved = is_same && lives && !route.members.iter().any(is_there);
-        if (is_same && !has_moved) || (is_older && now < settled) {
+        let shares_address = route.members.iter().any(is_there);
+        let has_moved = is_same && lives && !shares_address;
+        // A group that was recreated or restored at an address of the old one need not wait.
+        let is_gone = !lives && (shares_address || now >= owner.heard + NAME_KEPT);
+        if (is_same && !has_moved) || is_gone || (is_older && now < settled) {
             return Ok(());
         }
         owner.refused = Some((leader(route), now));

@@ -332,21 +332,22 @@ fn a_copy_of_a_group_gets_no_routes_while_the_group_lives() {
 fn a_name_is_free_when_its_group_is_gone() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     table.register(group("a", 1, 1, 1), TTL, now).unwrap();
-    assert_eq!(table.silent_owner(&namesake(5), now + TTL), None, "it may restart");
-    let silent = table.silent_owner(&namesake(5), now + NAME_KEPT).unwrap();
-    assert_eq!(silent.addresses, ["127.0.0.1:8181", "127.0.0.1:8281", "127.0.0.1:8381"]);
-    table.release("a", silent.group_id);
-    assert_eq!(table.register(namesake(5), TTL, now + NAME_KEPT), Ok(Accepted::Changed));
+    assert!(table.register(namesake(5), TTL, now + TTL).is_err(), "it may restart");
+    table.keep_name(&group("a", 0, 0, 1), now + TTL);
+    assert!(table.register(namesake(5), TTL, now + NAME_KEPT).is_err(), "it only lacks a leader");
+    // Nodes with another group id do not keep the name for it.
+    table.keep_name(&namesake(0), now + NAME_KEPT);
+    assert_eq!(table.register(namesake(5), TTL, now + TTL + NAME_KEPT), Ok(Accepted::Changed));
 }
 
 #[test]
-fn a_group_created_anew_where_the_old_one_was_gets_its_name_when_the_route_expires() {
+fn a_group_restored_at_one_of_the_old_addresses_gets_its_name_when_the_route_expires() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     table.register(group("a", 5, 1, 1), TTL, now).unwrap();
-    let anew = GroupRoute { group_id: 9, ..group("a", 1, 1, 1) };
-    assert_eq!(table.silent_owner(&anew, now), None);
-    let silent = table.silent_owner(&anew, now + TTL).unwrap();
-    assert_eq!(silent, SilentOwner { group_id: 0, addresses: vec![] });
+    let mut restored = GroupRoute { group_id: 9, ..group("a", 1, 1, 1) };
+    restored.members.truncate(1);
+    assert!(table.register(restored.clone(), TTL, now).is_err());
+    assert_eq!(table.register(restored, TTL, now + TTL), Ok(Accepted::Changed));
 }
 
 #[test]

@@ -44,6 +44,7 @@ pub(crate) async fn run(node: Node, name_server: String, stop: CancellationToken
             Some(_) => register(&node, &name_server, &mut was_refused).await,
             None => {
                 was_refused = false;
+                keep_name(&node, &name_server).await;
                 Ok(())
             }
         };
@@ -63,6 +64,18 @@ pub(crate) async fn run(node: Node, name_server: String, stop: CancellationToken
             Ok(()) = changed => (),
             () = tokio::time::sleep(HEARTBEAT) => (),
         }
+    }
+}
+
+/// Tells a name server that this group still exists while it has no leader, so that no other group gets its name.
+async fn keep_name(node: &Node, name_server: &str) {
+    let route = node.route_without_topics();
+    if route.is_leaderless
+        && node.raft.is_member()
+        && let Some(mut client) = node.registry(name_server)
+    {
+        // The next heartbeat tries again.
+        let _failed = tell(&mut client, route).await;
     }
 }
 

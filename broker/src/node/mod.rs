@@ -207,6 +207,7 @@ impl Node {
             is_draining,
             leader_peer_address,
             was_refused: false,
+            is_leaderless: leader_id == 0,
         }
     }
 

@@ -14,8 +14,6 @@ use raftmq_proto::raftmq::ListedRoute;
 use raftmq_proto::raftmq::RegisterRequest;
 use raftmq_proto::raftmq::RegisterResponse;
 use raftmq_proto::raftmq::name_server_server::NameServer;
-use tokio::net::TcpStream;
-use tokio::task::JoinSet;
 use tonic::Request;
 use tonic::Response;
 use tonic::Status;
@@ -31,10 +29,6 @@ use crate::route_table::Registration;
 use crate::route_table::RouteTable;
 
 use super::SharedTable;
-
-/// A broker that does not take a connection within this time counts as gone. Its successor's leader
-/// waits 1 s for the answer to its registration.
-const CONNECT_LIMIT: Duration = Duration::from_millis(500);
 
 pub(crate) struct Registry {
     table: SharedTable,
@@ -73,11 +67,9 @@ impl NameServer for Registry {
         let route = route.ok_or_else(|| Status::invalid_argument("route is missing"))?;
         let (group, term, leader_id) = (route.group.clone(), route.term, route.leader_id);
         let ttl = Duration::from_millis(ttl_ms);
-        if let Some(owner) = self.table.read(|table, now| table.silent_owner(&route, now))
-            && !any_connects(owner.addresses).await
-        {
-            info!(group, "the group that had this name is gone");
-            self.table.write(|table, _| table.release(&group, owner.group_id));
+        if route.is_leaderless {
+            self.table.write(|table, now| table.keep_name(&route, now));
+            return Ok(Response::new(RegisterResponse::default()));
         }
         let mut new = Registration::from(route);
         let result = self.table.write(|table, now| table.take(&mut new, ttl, now));
@@ -119,21 +111,4 @@ impl NameServer for Registry {
         let groups = self.table.read(|table, now| table.cluster(request.get_ref(), now));
         self.table.answers.respond(&request, ListClusterResponse { groups })
     }
-}
-
-/// Whether a process still listens at one of these addresses, with a leader or without.
-async fn any_connects(addresses: Vec<String>) -> bool {
-    let mut connects = JoinSet::new();
-    for address in addresses {
-        connects.spawn(async move {
-            let connect = TcpStream::connect(address);
-            matches!(tokio::time::timeout(CONNECT_LIMIT, connect).await, Ok(Ok(_)))
-        });
-    }
-    while let Some(connected) = connects.join_next().await {
-        if matches!(connected, Ok(true)) {
-            return true;
-        }
-    }
-    false
 }

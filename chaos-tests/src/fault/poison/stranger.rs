@@ -279,6 +279,7 @@ fn of_a_broker(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
         is_draining: random.random(),
         leader_peer_address: name(random),
         was_refused: random.random(),
+        ..Default::default()
     };
     let request = wire::RegisterRequest { route: Some(route), ttl_ms: number(random) };
     ("/raftmq.v1.NameServer/Register", request.encode_to_vec())
