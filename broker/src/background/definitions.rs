@@ -4,8 +4,13 @@
 //! that its version differs from that of another group, and takes over what that one has.
 //! While all are the same, groups send each other nothing.
 //!
+//! A leader syncs before it registers routes or accepts sends to shared topics: a topic may have been deleted and created again
+//! while its group was away. It does so after each election, and after its process was paused. Usually that takes one request to
+//! a name server. The wait is bounded by [`FAILOVER_WAIT`] or [`RETURN_WAIT`], and ends early when the requests fail.
+//!
 //! Not here: which of two changes counts (`state::apply::definitions`), what there is to tell (`state::definitions`).
 
+use std::collections::BTreeMap;
 use std::collections::HashSet;
 use std::time::Duration;
 
@@ -14,7 +19,9 @@ use prost::Message;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::definitions_client::DefinitionsClient;
 use raftmq_proto::raftmq::definitions_server::Definitions;
+use raftmq_raft_store::Leadership;
 use raftmq_raft_store::ProposeError;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Request;
 use tonic::Response;
@@ -37,20 +44,82 @@ const COMPARED_MAX: usize = 1000;
 /// Bytes of a page, but for what is added in the last moment.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 const ANSWER_BYTES_MAX: usize = 16 << 20;
+/// A group that had no leader for this long, or a leader that was paused for this long, counts as returning.
+const ABSENCE: Duration = Duration::from_secs(3);
+/// How often a node notes that it is running and that its group has a leader.
+const PRESENCE_INTERVAL: Duration = Duration::from_millis(500);
+/// Longest wait of sends and routes for the sync after a failover inside a running group.
+const FAILOVER_WAIT: Duration = Duration::from_millis(100);
+/// The same for a returning group.
+const RETURN_WAIT: Duration = Duration::from_secs(3);
+/// Different versions that one sync pulls at the same time.
+const PULLED_MAX: usize = 16;
 
-/// Compares with other groups at intervals while this node leads, until `stop`.
+/// Keeps the definitions of this group in step with the other groups while this node leads, until `stop`.
 pub(crate) async fn run(node: Node, stop: CancellationToken) {
+    tokio::select! {
+        () = stop.cancelled() => (),
+        () = Box::pin(compare_at_intervals(&node)) => (),
+        () = Box::pin(sync_when_elected(&node)), if !node.config.name_servers.is_empty() => (),
+    }
+}
+
+async fn compare_at_intervals(node: &Node) {
     let mut compared = Compared::default();
     loop {
-        tokio::select! {
-            () = stop.cancelled() => return,
-            () = tokio::time::sleep(INTERVAL) => (),
-        }
+        tokio::time::sleep(INTERVAL).await;
         let outcome = match node.leading_term() {
-            Some(_) => compared.compare(&node).await,
+            Some(_) => compared.compare(node).await,
             None => Ok(()),
         };
         node.raft.note_trouble("definitions", outcome.err().unwrap_or_default());
+    }
+}
+
+/// Syncs whenever this node leads without being synced, and renews [`Node::is_synced`] while the process runs.
+async fn sync_when_elected(node: &Node) {
+    let mut leadership = node.leadership.clone();
+    let mut had_leader_at: Option<Instant> = None;
+    loop {
+        let has_leader = *leadership.borrow_and_update() != Leadership::None;
+        if let Some(term) = node.leading_term() {
+            if !node.is_synced() {
+                let is_failover = had_leader_at.is_some_and(|at| at.elapsed() < ABSENCE);
+                let wait = if is_failover { FAILOVER_WAIT } else { RETURN_WAIT };
+                sync_within(node, term, wait).await;
+            }
+            node.neighbours.note_synced(term, ABSENCE);
+        }
+        if has_leader {
+            had_leader_at = Some(Instant::now());
+        }
+        tokio::select! {
+            Ok(()) = leadership.changed() => (),
+            () = tokio::time::sleep(PRESENCE_INTERVAL) => (),
+        }
+    }
+}
+
+/// Syncs once. After `wait`, sends and routes no longer wait for it.
+async fn sync_within(node: &Node, term: u64, wait: Duration) {
+    tokio::select! {
+        synced = sync(node) => {
+            if let Err(error) = synced {
+                tracing::warn!(%error, "the leader accepts sends without having synced definitions");
+            }
+        }
+        () = node.until_not_leading(term) => (),
+        () = admit_after(node, term, wait) => (),
+    }
+}
+
+/// Counts this leader as synced from `wait` on. Never returns.
+async fn admit_after(node: &Node, term: u64, wait: Duration) {
+    tokio::time::sleep(wait).await;
+    tracing::info!(?wait, "the leader accepts sends while it is still syncing definitions");
+    loop {
+        node.neighbours.note_synced(term, ABSENCE);
+        tokio::time::sleep(PRESENCE_INTERVAL).await;
     }
 }
 
@@ -101,14 +170,36 @@ impl Compared {
     }
 }
 
-/// Takes over everything that another group has, if there is another one.
+/// Takes over everything that the other groups have, if their definitions differ from those of this group.
 ///
 /// # Errors
-/// Why no other group told.
-pub(crate) async fn catch_up(node: &Node) -> Result<(), String> {
-    let mut failure = Ok(());
+/// There are such groups, and none of them responded.
+pub(crate) async fn sync(node: &Node) -> Result<(), String> {
+    let Some(listed) = node.survey().await else { return Ok(()) };
+    pull_all(node, listed.groups).await
+}
+
+/// Pulls each version that differs from the own one, from the first of its groups that responds.
+async fn pull_all(node: &Node, mut groups: Vec<wire::BrokerGroup>) -> Result<(), String> {
     // Groups that cannot trust each other do not wait for each other.
-    for other in unlike(node).await.unwrap_or_default() {
+    groups.retain(|it| it.name != node.config.broker_group && node.trusts_broker_groups());
+    let own = node.state.read().definitions.version();
+    let mut by_version: BTreeMap<u64, Vec<wire::BrokerGroup>> = BTreeMap::new();
+    for other in groups {
+        if let Some(version) = other.definitions.filter(|it| it.hash != own.hash) {
+            by_version.entry(version.hash).or_default().push(other);
+        }
+    }
+    let mut pulls = Vec::new();
+    for alike in by_version.into_values().take(PULLED_MAX) {
+        pulls.push(pull_any(node, alike));
+    }
+    join_all(pulls).await.into_iter().reduce(Result::or).unwrap_or(Ok(()))
+}
+
+async fn pull_any(node: &Node, alike: Vec<wire::BrokerGroup>) -> Result<(), String> {
+    let mut failure = Ok(());
+    for other in alike {
         match pull(node, &other, 0).await {
             Ok(_) => return Ok(()),
             Err(error) => failure = Err(error),

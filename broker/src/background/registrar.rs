@@ -7,7 +7,7 @@
 //! all are sent: where there are many, several changes go out together.
 //!
 //! A new group first takes over what the other groups of the cluster have: clients that are sent to it find their topics and
-//! consumer groups there.
+//! consumer groups there. Every other leader waits for its sync for a bounded time (`definitions`).
 
 use std::time::Duration;
 
@@ -81,8 +81,11 @@ async fn keep_name(node: &Node, name_server: &str) {
 
 /// `was_refused`: what the name server said last. One that has restarted does not know to which group the name belongs.
 async fn register(node: &Node, name_server: &str, was_refused: &mut bool) -> Result<(), String> {
+    if !node.until_synced().await {
+        return Ok(());
+    }
     if node.state.read().topics.is_empty() {
-        definitions::catch_up(node).await?;
+        Box::pin(definitions::sync(node)).await?;
     }
     let client = node.registry(name_server);
     let mut client = client.ok_or_else(|| "the address is invalid".to_owned())?;

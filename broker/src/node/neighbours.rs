@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use raftmq_env::sync::Mutex;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::relay_client::RelayClient;
@@ -32,6 +34,8 @@ pub(crate) struct Neighbours {
     known: Mutex<Option<(Instant, BrokerGroups)>>,
     /// Ids of topics that are about to move to another group: what is sent to them waits.
     moving: watch::Sender<BTreeSet<u32>>,
+    /// The term in which this node has synced definitions as the leader, and when that expires unless it is renewed.
+    synced: watch::Sender<Option<(u64, Instant)>>,
 }
 
 /// A topic is about to move as long as this is kept.
@@ -41,6 +45,11 @@ pub(crate) struct Moving<'a> {
 }
 
 impl Neighbours {
+    /// Lets the leader of this term register routes and accept sends to shared topics for this long.
+    pub(crate) fn note_synced(&self, term: u64, valid_for: Duration) {
+        self.synced.send_replace(Some((term, Instant::now() + valid_for)));
+    }
+
     pub(crate) fn begin_to_move(&self, topic_id: u32) -> Moving<'_> {
         self.moving.send_modify(|topics| {
             topics.insert(topic_id);
@@ -58,6 +67,68 @@ impl Drop for Moving<'_> {
 }
 
 impl Node {
+    /// Whether this leader has synced definitions with the other broker groups (`background::definitions`), or has given up
+    /// waiting for them. A group without name servers has nobody to sync with.
+    pub(crate) fn is_synced(&self) -> bool {
+        if self.config.name_servers.is_empty() {
+            return true;
+        }
+        let synced = *self.neighbours.synced.borrow();
+        synced.is_some_and(|(term, until)| {
+            self.leading_term() == Some(term) && Instant::now() < until
+        })
+    }
+
+    /// Waits until [`Self::is_synced`]. Returns `false` if this node stops leading first.
+    pub(crate) async fn until_synced(&self) -> bool {
+        let mut synced = self.neighbours.synced.subscribe();
+        while !self.is_synced() {
+            let Some(term) = self.leading_term() else { return false };
+            tokio::select! {
+                _ = synced.changed() => (),
+                () = self.until_not_leading(term) => return false,
+                () = self.stop.cancelled() => return false,
+            }
+        }
+        true
+    }
+
+    /// Asks all name servers at once for the groups of the cluster, so that one that hangs delays nothing. Returns the first
+    /// response that lists a group, or else the best one. `None`: no name server responds.
+    pub(crate) async fn survey(&self) -> Option<wire::ListClusterResponse> {
+        let mut responses = FuturesUnordered::new();
+        for address in &self.config.name_servers {
+            responses.push(self.list_cluster(address, wire::ListClusterRequest::default()));
+        }
+        let mut best: Option<wire::ListClusterResponse> = None;
+        while let Some(response) = responses.next().await {
+            let Some(listed) = response else { continue };
+            if !listed.groups.is_empty() {
+                return Some(listed);
+            }
+            best = Some(listed);
+        }
+        best
+    }
+
+    /// Asks one name server about the cluster of this group. `None`: it does not respond.
+    async fn list_cluster(
+        &self,
+        address: &str,
+        asked: wire::ListClusterRequest,
+    ) -> Option<wire::ListClusterResponse> {
+        let asked = wire::ListClusterRequest { cluster: self.config.cluster.clone(), ..asked };
+        let mut name_server = self.registry(address)?;
+        let listed = name_server.list_cluster(in_time(TIMEOUT, asked)).await;
+        listed.ok().map(tonic::Response::into_inner)
+    }
+
+    /// Whether this group works with other broker groups. Without certificates, any process could register with a name server
+    /// as a broker group.
+    pub(crate) fn trusts_broker_groups(&self) -> bool {
+        !self.config.require_auth || self.config.knows_nodes()
+    }
+
     /// The other groups of the cluster for which this holds, as the first name server that answers knows them. None, if no
     /// one answers: the registrar tells that.
     ///
@@ -91,13 +162,9 @@ impl Node {
         &self,
         asked: wire::ListClusterRequest,
     ) -> Result<(Option<wire::BrokerGroup>, Vec<wire::BrokerGroup>), String> {
-        let asked = wire::ListClusterRequest { cluster: self.config.cluster.clone(), ..asked };
         for address in &self.config.name_servers {
-            let Some(mut name_server) = self.registry(address) else { continue };
-            let Ok(listed) = name_server.list_cluster(in_time(TIMEOUT, asked.clone())).await else {
-                continue;
-            };
-            let broker_groups = listed.into_inner().groups.into_iter();
+            let Some(listed) = self.list_cluster(address, asked.clone()).await else { continue };
+            let broker_groups = listed.groups.into_iter();
             let (mut own, others): (Vec<_>, Vec<_>) =
                 broker_groups.partition(|it| it.name == self.config.broker_group);
             // One that has just started knows this group at the most, and another one may know who has a topic. That no
@@ -106,8 +173,7 @@ impl Node {
             if others.is_empty() && !is_enough && asked.unlike.is_none() {
                 continue;
             }
-            // Without certificates, any process could register with a name server as a broker group.
-            if !others.is_empty() && self.config.require_auth && !self.config.knows_nodes() {
+            if !others.is_empty() && !self.trusts_broker_groups() {
                 let text = "with require_auth, broker groups work together only if there is tls_ca";
                 return Err(text.to_owned());
             }
@@ -351,5 +417,25 @@ mod tests {
         node.until_listed("t").await;
         // It has asked twice.
         assert_eq!(node.other_broker_groups(Default::default()).await, Ok(vec![other]));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_leader_is_synced_only_in_its_term_and_while_that_is_renewed() {
+        let (node, raft, _directory) = assemble_alone().await;
+        let term = node.until_leading().await;
+        assert!(node.is_synced(), "it has no name servers");
+        let name_servers = vec![serve(Vec::new()).await];
+        let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
+        let node = Node { config, ..node };
+        assert!(!node.is_synced());
+        let hour = Duration::from_secs(3600);
+        for (term, valid_for) in [(term + 1, hour), (term, Duration::ZERO)] {
+            node.neighbours.note_synced(term, valid_for);
+            assert!(!node.is_synced());
+        }
+        let (is_synced, ()) =
+            tokio::join!(node.until_synced(), async { node.neighbours.note_synced(term, hour) });
+        assert!(is_synced);
+        raft.shutdown().await;
     }
 }

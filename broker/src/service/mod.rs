@@ -45,6 +45,7 @@ use crate::call::Subject;
 use crate::log::proposer;
 use crate::node::Node;
 use crate::node::memory::too_many_answers;
+use crate::state::definitions::Kind;
 
 /// How long before its deadline a call that is held is answered.
 const ANSWER_BEFORE: Duration = Duration::from_millis(150);
@@ -228,6 +229,15 @@ async fn carry_out_by_state<C: Call>(
     caller: &Caller,
     call: &C,
 ) -> Result<C::Answer, Failure> {
+    // Another broker group may have deleted the topic, and messages that are stored in it now would go with it.
+    if let Some(topic) = call.stores_in()
+        && !node.is_synced()
+    {
+        let is_shared = node.state.read().is_shared(Kind::Topic, topic);
+        if is_shared && !Box::pin(node.until_synced()).await {
+            return Err(Failure::Elsewhere(ProposeError::NotLeader));
+        }
+    }
     if let Some(topic) = call.stores_in()
         && let Some(broker_group_id) = node.moved_to(topic).await
     {

@@ -7,6 +7,7 @@ use serde_json::Value;
 use crate::cluster::Cluster;
 use crate::cluster::Outcome;
 use crate::cluster::client;
+use crate::cluster::command;
 use crate::cluster::wait_for;
 
 /// A name server, and broker groups of one node that register there. The first one runs.
@@ -187,4 +188,34 @@ fn a_drained_group_gives_its_topics_away_without_a_failed_send() {
     let listed = broker_groups.a.ok("topic list --this-node");
     let orders = listed.as_array().unwrap().iter().find(|it| it["name"] == "orders").unwrap();
     assert!(orders["queue_count"] == 32 && orders["send_rate_max"] == 500, "{orders}");
+}
+
+/// Sends a message through a broker or name server, and returns its body once it is acknowledged.
+fn send(topic: &str, body: &str, endpoint: &str) -> String {
+    let arguments = ["message", "send", topic, body, "--endpoint", endpoint];
+    wait_for("the send is acknowledged", || {
+        command(&arguments).output().unwrap().status.success().then(|| body.to_owned())
+    })
+}
+
+/// The bodies of the messages of a topic in all broker groups.
+fn bodies(cluster: &Cluster, topic: &str) -> BTreeSet<String> {
+    names(&cluster.ok(&format!("message peek {topic} --count 100")), "body")
+}
+
+#[test]
+fn a_returning_group_stores_nothing_in_a_topic_that_was_deleted_meanwhile() {
+    let mut broker_groups = BrokerGroups::start();
+    broker_groups.run_b();
+    broker_groups.a.ok("topic create orders");
+    let broker = broker_groups.b.nodes[0].client();
+    send("orders", "old", &broker);
+    broker_groups.b.nodes[0].kill();
+    for _ in 0..2 {
+        broker_groups.a.ok("topic delete orders");
+        broker_groups.a.ok("topic create orders");
+    }
+    broker_groups.b.run(0);
+    let sent = send("orders", "new", &broker);
+    assert_eq!(bodies(&broker_groups.b, "orders"), BTreeSet::from([sent]));
 }
