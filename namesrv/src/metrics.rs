@@ -58,6 +58,7 @@ pub(crate) fn registration(result: &Result<Accepted, Refusal>) {
         Err(Refusal::OlderTerm { .. } | Refusal::OtherLeader { .. }) => "refused_deposed",
         Err(Refusal::OlderRevision { .. }) => "refused_overtaken",
         Err(Refusal::NameTaken { .. } | Refusal::Copy { .. }) => "refused_name_taken",
+        Err(Refusal::OtherCluster { .. }) => "refused_other_cluster",
         Err(Refusal::NeedsTopics) => "needs_topics",
         Err(Refusal::TooMany(_) | Refusal::Malformed(_)) => "refused_invalid",
     };

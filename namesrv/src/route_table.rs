@@ -4,7 +4,7 @@
 //! group the registration with the highest (term, revision) is kept, and in one term only from one
 //! leader; a copy of its data that runs elsewhere gets no routes while the group itself reports; what
 //! was not renewed within its time to live is never handed out; the numbers of groups, members and topics
-//! are bounded, and the last to register makes room.
+//! are bounded, and the last to register makes room; all groups with one cluster name have one cluster id, or none yet.
 //!
 //! Not here: the clock (callers pass `now`), locks, gRPC, connections.
 
@@ -67,6 +67,8 @@ pub struct RouteTable {
     groups: BTreeMap<String, Registered>,
     /// Whose each name is. Outlives the route: a group without a leader keeps its name.
     owners: HashMap<String, Owner>,
+    /// By cluster name: the first id that a group proposed for a cluster that had none.
+    proposed_ids: HashMap<String, u64>,
     /// End of [`SETTLING`].
     settled: Option<Instant>,
 }
@@ -154,6 +156,8 @@ impl From<GroupRoute> for Registration {
 struct Owner {
     group_id: u64,
     cluster: String,
+    /// 0: the group has not joined its cluster yet.
+    cluster_id: u64,
     /// For people: its last leader.
     leader: String,
     /// Client addresses of its members.
@@ -213,6 +217,15 @@ pub enum Refusal {
         /// The last leader of the group that has the name.
         leader: String,
     },
+    /// The data of the group belongs to another cluster with the same name.
+    OtherCluster {
+        /// The name of both clusters.
+        cluster: String,
+        /// The sender's cluster id.
+        cluster_id: u64,
+        /// The cluster id of the groups that are registered.
+        known: u64,
+    },
     /// The same group is registered at addresses of which the sender has none.
     Copy {
         /// Who is registered.
@@ -248,6 +261,15 @@ impl fmt::Display for Refusal {
                      create one of them anew under another name (`group`). If this one replaces the other, \
                      stop every node of the other: the name is free {} s later",
                     NAME_KEPT.as_secs()
+                )
+            }
+            Refusal::OtherCluster { cluster, cluster_id, known } => {
+                write!(
+                    f,
+                    "the data of this broker group belongs to another cluster: its cluster id is {cluster_id:016x}, but \
+                     cluster {cluster} has the id {known:016x} at this name server. Correct `name_servers` or `cluster`, or \
+                     start the group with empty data directories to join this cluster. If the other cluster no longer \
+                     exists, restart the name servers"
                 )
             }
             Refusal::Copy { leader } => {
@@ -315,6 +337,7 @@ impl RouteTable {
         let expires = now + ttl.clamp(TTL_MIN, TTL_MAX);
         let mut accepted = Accepted::Changed;
         let mut has_topics = !route.without_topics;
+        self.check_cluster(route, now)?;
         self.claim(route, now)?;
         if let Some(known) = self.groups.get(&route.group)
             && known.expires > now
@@ -357,6 +380,53 @@ impl RouteTable {
         }
     }
 
+    /// The id that new groups of a cluster adopt: that of its groups, or else the first one that was proposed. 0: none.
+    pub fn cluster_id(&self, cluster: &str, now: Instant) -> u64 {
+        let registered = self.joined(cluster, now).next().map(|(_, owner)| owner.cluster_id);
+        registered.or_else(|| self.proposed_ids.get(cluster).copied()).unwrap_or(0)
+    }
+
+    /// Remembers the first id that is proposed for a cluster, so that groups that start at the same moment agree on one.
+    pub fn propose_cluster_id(&mut self, cluster: &str, cluster_id: u64) {
+        if self.proposed_ids.len() >= GROUPS_MAX {
+            self.proposed_ids.clear();
+        }
+        self.proposed_ids.entry(cluster.to_owned()).or_insert(cluster_id);
+    }
+
+    /// The groups of a cluster that have a cluster id and have reported within [`SILENCE_TOLD`].
+    fn joined(&self, cluster: &str, now: Instant) -> impl Iterator<Item = (&String, &Owner)> {
+        self.owners.iter().filter(move |(_, owner)| {
+            owner.cluster == cluster && owner.cluster_id != 0 && now < owner.heard + SILENCE_TOLD
+        })
+    }
+
+    /// Rejects a group whose data belongs to another cluster than that of the known groups. A silent group with the same name
+    /// does not count, because the new one may replace it.
+    fn check_cluster(&mut self, route: &GroupRoute, now: Instant) -> Result<(), Refusal> {
+        let lives = self.groups.get(&route.group).is_some_and(|known| known.expires > now);
+        let other =
+            self.joined(&route.cluster, now).find(|(name, _)| lives || **name != route.group);
+        let Some(known) = other.map(|(_, owner)| owner.cluster_id) else { return Ok(()) };
+        let cluster_id = route.cluster_id;
+        if cluster_id == 0 || cluster_id == known {
+            return Ok(());
+        }
+        let is_settling = self.settled.is_some_and(|settled| now < settled);
+        if !(is_settling && route.was_accepted && cluster_id < known) {
+            return Err(Refusal::OtherCluster {
+                cluster: route.cluster.clone(),
+                cluster_id,
+                known,
+            });
+        }
+        // This name server has restarted, and a younger cluster registered before the one that it served until then.
+        self.owners.retain(|_, it| it.cluster != route.cluster || it.cluster_id != known);
+        self.groups
+            .retain(|_, it| it.route.cluster != route.cluster || it.route.cluster_id != known);
+        Ok(())
+    }
+
     /// Refuses a group whose name belongs to another one, and a copy of one that lives.
     fn claim(&mut self, route: &GroupRoute, now: Instant) -> Result<(), Refusal> {
         let settled = *self.settled.get_or_insert(now + SETTLING);
@@ -397,6 +467,7 @@ impl RouteTable {
         let owner = Owner {
             group_id: route.group_id,
             cluster: route.cluster.clone(),
+            cluster_id: route.cluster_id,
             leader: leader(route),
             addresses: route.members.iter().map(|member| member.client_address.clone()).collect(),
             heard: now,
@@ -514,6 +585,7 @@ impl RouteTable {
             leader_peer_address: known.route.leader_peer_address.clone(),
             definitions: known.route.definitions,
             is_draining: known.route.is_draining,
+            cluster_id: known.route.cluster_id,
         });
         let mut groups = Vec::from_iter(groups);
         if groups.is_empty() {
@@ -522,6 +594,7 @@ impl RouteTable {
             groups.extend(silent.map(|(name, owner)| BrokerGroup {
                 name: name.clone(),
                 group_id: owner.group_id,
+                cluster_id: owner.cluster_id,
                 ..BrokerGroup::default()
             }));
         }

@@ -369,6 +369,47 @@ fn after_a_restart_the_older_group_gets_the_name_whoever_comes_first() {
     assert!(matches!(late, Err(Refusal::NameTaken { .. })), "{late:?}");
 }
 
+fn of_cluster(name: &str, cluster_id: u64) -> GroupRoute {
+    GroupRoute { cluster_id, ..group(name, 1, 1, 1) }
+}
+
+#[test]
+fn a_group_with_the_data_of_another_cluster_gets_no_routes() {
+    let (mut table, now) = (RouteTable::default(), Instant::now());
+    table.register(of_cluster("a", 7), TTL, now).unwrap();
+    // The cluster keeps its id while its groups are down.
+    for at in [now, now + 2 * NAME_KEPT] {
+        let refusal = table.register(of_cluster("b", 5), TTL, at).unwrap_err();
+        assert!(refusal.to_string().contains("belongs to another cluster"), "{refusal}");
+        assert_eq!(table.cluster_id("DefaultCluster", at), 7);
+    }
+    table.register(of_cluster("fresh", 0), TTL, now).unwrap();
+    let elsewhere = GroupRoute { cluster: "other".to_owned(), ..of_cluster("b", 5) };
+    table.register(elsewhere, TTL, now).unwrap();
+}
+
+#[test]
+fn groups_that_start_together_get_the_first_proposed_cluster_id() {
+    let (mut table, now) = (RouteTable::default(), Instant::now());
+    assert_eq!(table.cluster_id("DefaultCluster", now), 0);
+    for proposed in [9, 8] {
+        table.propose_cluster_id("DefaultCluster", proposed);
+        assert_eq!(table.cluster_id("DefaultCluster", now), 9);
+    }
+    table.register(of_cluster("a", 7), TTL, now).unwrap();
+    assert_eq!(table.cluster_id("DefaultCluster", now), 7, "a proposal rejects no group");
+}
+
+#[test]
+fn after_a_restart_the_cluster_that_was_served_before_gets_its_routes_back() {
+    let (mut table, now) = (RouteTable::default(), Instant::now());
+    table.register(of_cluster("b", 9), TTL, now).unwrap();
+    let served = GroupRoute { was_accepted: true, ..of_cluster("a", 7) };
+    assert_eq!(table.register(served, TTL, now), Ok(Accepted::Changed));
+    assert_eq!(table.list(now).len(), 1);
+    assert!(table.register(of_cluster("b", 9), TTL, now).is_err());
+}
+
 #[test]
 fn what_makes_no_sense_is_refused() {
     let (mut table, now) = (RouteTable::default(), Instant::now());

@@ -71,7 +71,9 @@ pub(crate) async fn broker_groups(
     _: wire::ListBrokerGroupsRequest,
 ) -> Result<wire::ListClusterResponse, Status> {
     let own = node.route_without_topics();
+    let cluster_id = own.cluster_id;
     let own = wire::BrokerGroup {
+        cluster_id,
         name: own.group,
         group_id: own.group_id,
         leader_peer_address: own.leader_peer_address,
@@ -79,7 +81,10 @@ pub(crate) async fn broker_groups(
         is_draining: own.is_draining,
     };
     let others = node.other_broker_groups(Default::default()).await.unwrap_or_default();
-    Ok(wire::ListClusterResponse { groups: std::iter::once(own).chain(others).collect() })
+    Ok(wire::ListClusterResponse {
+        groups: std::iter::once(own).chain(others).collect(),
+        cluster_id,
+    })
 }
 
 /// The lag of each member, from what the leader knows.

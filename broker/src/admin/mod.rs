@@ -21,6 +21,7 @@ use raftmq_raft_store::ProposeError;
 use raftmq_raft_store::commit_log::ReadError;
 use tonic::Status;
 
+use crate::background::definitions::new_id;
 use crate::call::Refusal;
 use crate::consume::Placed;
 use crate::log::Record;
@@ -50,9 +51,11 @@ async fn change(node: &Node, command: &Command) -> Result<CommandReply, Status> 
     }
 }
 
-/// The same for one that creates, changes or deletes a topic, consumer group or user: it says that this happens now.
+/// The same for one that creates, changes or deletes a topic, consumer group or user: it says that this happens now, and
+/// draws the id for what it may create.
 async fn define(node: &Node, command: &Command) -> Result<CommandReply, Status> {
-    change(node, &Command::At(Box::new(command.clone()), wire::Times::default())).await
+    let times = wire::Times { id: new_id(), ..Default::default() };
+    change(node, &Command::At(Box::new(command.clone()), times)).await
 }
 
 fn no_outcome(error: ProposeError) -> Status {

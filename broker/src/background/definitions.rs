@@ -27,12 +27,15 @@ use tonic::Request;
 use tonic::Response;
 use tonic::Status;
 
+use crate::log::clock;
 use crate::node::Node;
 use crate::node::peers::ToBrokerGroup;
 use crate::node::peers::in_time;
 use crate::state::CommandReply;
 use crate::state::command::Command;
+use crate::state::definitions::DEFAULTS;
 use crate::state::definitions::Kind;
+use crate::state::definitions::is_deleted;
 use crate::state::definitions::newest_ms;
 
 /// How often a leader asks whether its group lacks something.
@@ -54,6 +57,12 @@ const FAILOVER_WAIT: Duration = Duration::from_millis(100);
 const RETURN_WAIT: Duration = Duration::from_secs(3);
 /// Different versions that one sync pulls at the same time.
 const PULLED_MAX: usize = 16;
+
+/// Draws an id for a cluster, topic, consumer group or user. Its upper bits are the time, so the older of two has the smaller id.
+pub(crate) fn new_id() -> u64 {
+    const RANDOM_BITS: u32 = 22;
+    (clock::now_ms() << RANDOM_BITS) | (rand::random::<u64>() >> (u64::BITS - RANDOM_BITS))
+}
 
 /// Keeps the definitions of this group in step with the other groups while this node leads, until `stop`.
 pub(crate) async fn run(node: Node, stop: CancellationToken) {
@@ -170,13 +179,42 @@ impl Compared {
     }
 }
 
-/// Takes over everything that the other groups have, if their definitions differ from those of this group.
+/// Takes over everything that the other groups have, if their definitions differ from those of this group. A group
+/// that belongs to no cluster yet joins the one of its name servers afterwards.
 ///
 /// # Errors
 /// There are such groups, and none of them responded.
 pub(crate) async fn sync(node: &Node) -> Result<(), String> {
     let Some(listed) = node.survey().await else { return Ok(()) };
-    pull_all(node, listed.groups).await
+    let pulled = pull_all(node, listed.groups).await;
+    // Groups of a cluster without an id have no topics, so nobody has to wait for them.
+    if listed.cluster_id != 0 {
+        pulled?;
+    }
+    join(node, listed.cluster_id).await
+}
+
+/// Adopts the id of the cluster, or founds the cluster if `known_id` is 0. A group without topics and consumer groups founds
+/// none: the cluster may exist, and its groups be down.
+async fn join(node: &Node, known_id: u64) -> Result<(), String> {
+    let (own_id, is_empty) = {
+        let state = node.state.read();
+        (state.cluster_id, state.topics.is_empty() && state.groups.is_empty())
+    };
+    if own_id != 0 {
+        return Ok(());
+    }
+    let cluster_id = match known_id {
+        0 if !is_empty => node.propose_cluster_id(new_id()).await,
+        known_id => known_id,
+    };
+    if cluster_id != 0 {
+        let command = Command::JoinCluster(wire::JoinCluster { cluster_id });
+        node.proposer.propose(&command).await.map_err(|error| error.to_string())?;
+        let cluster_id = format!("{cluster_id:016x}");
+        tracing::info!(cluster_id, "the broker group has joined its cluster");
+    }
+    Ok(())
 }
 
 /// Pulls each version that differs from the own one, from the first of its groups that responds.
@@ -232,7 +270,12 @@ async fn pull(
     let mut first_version = None;
     loop {
         let listed = leader.list(in_time(TIMEOUT, asked.clone())).await;
-        let page = listed.map_err(|status| untold(other, status.message()))?.into_inner();
+        let mut page = listed.map_err(|status| untold(other, status.message()))?.into_inner();
+        // What was tried out on a group before it joins changes no setting that the cluster has chosen.
+        let is_joining = node.state.read().cluster_id == 0 && other.cluster_id != 0;
+        for times in page.definitions.iter_mut().filter_map(|it| it.times.as_mut()) {
+            times.overrides = is_joining && times.changed_ms > DEFAULTS.changed_ms;
+        }
         let version = *first_version.get_or_insert(page.version.unwrap_or_default());
         let last = page.definitions.last().map(|last| (last.kind, last.name.clone()));
         take(node, &page.definitions).await.map_err(|error| error.to_string())?;
@@ -321,24 +364,28 @@ async fn take_one(node: &Node, definition: &wire::Definition) -> Result<(), Prop
     if kind == Kind::User && !shares_users(node) {
         return Ok(());
     }
-    let Some(times) = definition.times else { return host(node, definition).await };
+    let Some(told) = &definition.times else { return host(node, definition).await };
     let known = node.state.read().definitions.times(kind, &name);
-    if definition.topic.is_some() && times.created_ms > known.deleted_ms {
+    let is_outdated = is_deleted(&known, told.id, told.created_ms);
+    if definition.topic.is_some() && !is_outdated {
         // All groups have it, and it was not deleted since. So the one that had moved is gone, and this group was down when the
         // others were told.
         delete_moved(node, definition).await?;
     }
-    if times.deleted_ms > known.deleted_ms {
-        let delete = match kind {
-            Kind::User => Command::DeleteUser(wire::DeleteUser { name: name.clone() }),
-            Kind::ConsumerGroup => Command::DeleteGroup(wire::DeleteGroup { name: name.clone() }),
-            Kind::Topic => Command::DeleteTopic(wire::DeleteTopic { name: name.clone() }),
-        };
-        let times = wire::Times { deleted_ms: times.deleted_ms, ..Default::default() };
-        node.proposer.propose(&Command::At(Box::new(delete), times)).await?;
+    for deletion in &told.deletions {
+        if !is_deleted(&known, deletion.id, deletion.deleted_ms) {
+            node.proposer.propose(&delete(kind, &name, deletion)).await?;
+        }
     }
-    let is_here = node.state.read().has(kind, &name);
-    if is_here && times.changed_ms <= known.changed_ms {
+    if is_outdated {
+        return Ok(());
+    }
+    let times = wire::Times { deleted_ms: 0, deletions: Vec::new(), ..told.clone() };
+    let (is_here, known) = {
+        let state = node.state.read();
+        (state.has(kind, &name), state.definitions.times(kind, &name))
+    };
+    if is_here && times.id == known.id && times.changed_ms <= known.changed_ms {
         // An earlier leader may have created the topic, and failed before its consumers began in it.
         return match kind == Kind::Topic && is_unused(node, &name) {
             true => begin(node, definition).await,
@@ -356,6 +403,18 @@ async fn take_one(node: &Node, definition: &wire::Definition) -> Result<(), Prop
         true => Ok(()),
         false => begin(node, definition).await,
     }
+}
+
+/// The command for a deletion that another group has made.
+fn delete(kind: Kind, name: &str, deletion: &wire::Deletion) -> Command {
+    let name = name.to_owned();
+    let delete = match kind {
+        Kind::User => Command::DeleteUser(wire::DeleteUser { name }),
+        Kind::ConsumerGroup => Command::DeleteGroup(wire::DeleteGroup { name }),
+        Kind::Topic => Command::DeleteTopic(wire::DeleteTopic { name }),
+    };
+    let (id, deleted_ms) = (deletion.id, deletion.deleted_ms);
+    Command::At(Box::new(delete), wire::Times { id, deleted_ms, ..Default::default() })
 }
 
 /// Whether a topic has never had a message here.
@@ -429,7 +488,8 @@ async fn host(node: &Node, definition: &wire::Definition) -> Result<(), ProposeE
     let Some(topic) = &definition.topic else { return Ok(()) };
     let before = node.state.read().topic(&topic.name).map(|it| (it.record.id, it.moved_to));
     if before.is_none() {
-        node.proposer.propose(&create_topic(topic)).await?;
+        let times = wire::Times { id: topic.uid, ..Default::default() };
+        node.proposer.propose(&Command::At(Box::new(create_topic(topic)), times)).await?;
     } else if let Some((topic_id, 1..)) = before {
         // It comes back, and may have got more queues and other settings meanwhile.
         let queue_count = topic.queue_count;
@@ -650,7 +710,7 @@ mod tests {
             let listed = wire::Definition {
                 kind: Kind::Topic.into(),
                 name: topic.name.clone(),
-                times: Some(wire::Times { created_ms, changed_ms: created_ms, deleted_ms: 0 }),
+                times: Some(wire::Times { created_ms, changed_ms: created_ms, ..DEFAULTS }),
                 topic: Some(topic.clone()),
                 ..Default::default()
             };
@@ -665,12 +725,12 @@ mod tests {
     async fn consumers_begin_in_a_topic_that_an_earlier_leader_only_created() {
         let (node, raft, _directory) = assemble_alone().await;
         node.until_leading().await;
-        let times = Some(wire::Times { created_ms: 1, changed_ms: 1, deleted_ms: 0 });
+        let times = Some(wire::Times { created_ms: 1, ..DEFAULTS });
         let group = wire::GroupRecord { name: "g".to_owned(), ..Default::default() };
         let group = wire::Definition {
             kind: Kind::ConsumerGroup.into(),
             name: group.name.clone(),
-            times,
+            times: times.clone(),
             consumer_group: Some(group),
             ..Default::default()
         };
@@ -689,5 +749,38 @@ mod tests {
         let topic_id = node.topic_id("t").unwrap();
         assert_eq!(node.state.read().consumers(topic_id), ["g"]);
         raft.shutdown().await;
+    }
+
+    /// Takes over all definitions of another node.
+    async fn copy(from: &Node, to: &Node) {
+        let listed = page(from, &wire::ListDefinitionsRequest::default());
+        take(to, &listed.definitions).await.unwrap();
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn groups_that_create_the_same_name_agree_on_one_id_and_delete_it_together() {
+        let (one, one_raft, _directory) = assemble_alone().await;
+        let (other, other_raft, _other_directory) = assemble_alone().await;
+        let topic = wire::TopicRecord { name: "t".to_owned(), ..Default::default() };
+        for (node, id) in [(&one, 7), (&other, 9)] {
+            node.until_leading().await;
+            let times = wire::Times { id, ..Default::default() };
+            let create = Command::At(Box::new(create_topic(&topic)), times);
+            node.proposer.propose(&create).await.unwrap();
+        }
+        let version = |node: &Node| node.state.read().definitions.version().hash;
+        copy(&one, &other).await;
+        copy(&other, &one).await;
+        assert_eq!(version(&one), version(&other));
+        assert_eq!(other.state.read().topic("t").unwrap().record.uid, 7);
+
+        let command = Command::DeleteTopic(wire::DeleteTopic { name: topic.name });
+        other.proposer.propose(&command).await.unwrap();
+        copy(&one, &other).await;
+        copy(&other, &one).await;
+        assert!(one.topic_id("t").is_err() && other.topic_id("t").is_err());
+        assert_eq!(version(&one), version(&other));
+        one_raft.shutdown().await;
+        other_raft.shutdown().await;
     }
 }

@@ -14,6 +14,8 @@ use crate::state::definitions::Kind;
 
 /// Pause after each attempt.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The first user has the same id in every broker group. Otherwise a new group would bring it back after it was deleted.
+const USER_ID: u64 = 1;
 /// What to do without a super user.
 const NEXT: &str = "on this machine, run: raftmq user create NAME --super";
 
@@ -63,7 +65,7 @@ async fn create(node: &Node) -> Result<(), ProposeError> {
     let put = Command::PutUser(wire::PutUser { user: Some(user), replaces: 0 });
     // Changes that another broker group made to this user take precedence.
     let deleted_ms = node.state.read().definitions.times(Kind::User, &first.access_key).deleted_ms;
-    let times = wire::Times { created_ms: deleted_ms.saturating_add(1), ..DEFAULTS };
+    let times = wire::Times { created_ms: deleted_ms.saturating_add(1), id: USER_ID, ..DEFAULTS };
     match node.proposer.propose(&Command::At(Box::new(put), times)).await {
         Ok(CommandReply::Done) => {
             tracing::info!(target: "audit", user = first.access_key, "created the first user");

@@ -6,7 +6,7 @@
 //! Topics are sent only when a name server asks for them: a heartbeat costs the same however many there are. When one changes,
 //! all are sent: where there are many, several changes go out together.
 //!
-//! A new group first takes over what the other groups of the cluster have: clients that are sent to it find their topics and
+//! A new group first takes over the id of the cluster and what its other groups have: clients that are sent to it find their topics and
 //! consumer groups there. Every other leader waits for its sync for a bounded time (`definitions`).
 
 use std::time::Duration;
@@ -36,14 +36,14 @@ const PAUSE_FOR_EACH: Duration = Duration::from_micros(50);
 pub(crate) async fn run(node: Node, name_server: String, stop: CancellationToken) {
     let mut leadership = node.leadership.clone();
     let mut metadata = node.metadata.clone();
-    let mut was_refused = false;
+    let mut was_accepted = None;
     loop {
         leadership.mark_unchanged();
         metadata.mark_unchanged();
         let registered = match node.leading_term() {
-            Some(_) => register(&node, &name_server, &mut was_refused).await,
+            Some(_) => register(&node, &name_server, &mut was_accepted).await,
             None => {
-                was_refused = false;
+                was_accepted = None;
                 keep_name(&node, &name_server).await;
                 Ok(())
             }
@@ -79,24 +79,33 @@ async fn keep_name(node: &Node, name_server: &str) {
     }
 }
 
-/// `was_refused`: what the name server said last. One that has restarted does not know to which group the name belongs.
-async fn register(node: &Node, name_server: &str, was_refused: &mut bool) -> Result<(), String> {
+/// `was_accepted`: what the name server said last. One that has restarted does not know to which group a name belongs, nor
+/// which cluster it served.
+async fn register(
+    node: &Node,
+    name_server: &str,
+    was_accepted: &mut Option<bool>,
+) -> Result<(), String> {
     if !node.until_synced().await {
         return Ok(());
     }
-    if node.state.read().topics.is_empty() {
+    if node.state.read().cluster_id == 0 {
         Box::pin(definitions::sync(node)).await?;
     }
     let client = node.registry(name_server);
     let mut client = client.ok_or_else(|| "the address is invalid".to_owned())?;
-    let before = *was_refused;
-    let with = |route| GroupRoute { was_refused: before, ..route };
+    let before = *was_accepted;
+    let with = |route| GroupRoute {
+        was_refused: before == Some(false),
+        was_accepted: before == Some(true),
+        ..route
+    };
     let mut answer = tell(&mut client, with(node.route_without_topics())).await?;
     if answer.needs_topics {
         let route = node.route().await.ok_or_else(|| "this node is shutting down".to_owned())?;
         answer = tell(&mut client, with(route)).await?;
     }
-    *was_refused = !answer.refusal.is_empty();
+    *was_accepted = Some(answer.refusal.is_empty());
     if answer.refusal.is_empty() { Ok(()) } else { Err(answer.refusal) }
 }
 

@@ -174,9 +174,9 @@ impl Node {
             Leadership::Remote { term, node_id, .. } => (*term, *node_id),
             Leadership::None => (0, 0),
         };
-        let (revision, definitions, is_draining) = {
+        let (revision, definitions, is_draining, cluster_id) = {
             let state = self.state.read();
-            (state.revision, state.definitions.version(), state.is_draining)
+            (state.revision, state.definitions.version(), state.is_draining, state.cluster_id)
         };
         let members = self.raft.members();
         let leader = members.iter().find(|member| member.node_id == leader_id);
@@ -208,6 +208,8 @@ impl Node {
             leader_peer_address,
             was_refused: false,
             is_leaderless: leader_id == 0,
+            cluster_id,
+            was_accepted: false,
         }
     }
 

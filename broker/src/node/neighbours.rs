@@ -94,7 +94,7 @@ impl Node {
     }
 
     /// Asks all name servers at once for the groups of the cluster, so that one that hangs delays nothing. Returns the first
-    /// response that lists a group, or else the best one. `None`: no name server responds.
+    /// response with a group and a cluster id, or else the best one. `None`: no name server responds.
     pub(crate) async fn survey(&self) -> Option<wire::ListClusterResponse> {
         let mut responses = FuturesUnordered::new();
         for address in &self.config.name_servers {
@@ -103,15 +103,33 @@ impl Node {
         let mut best: Option<wire::ListClusterResponse> = None;
         while let Some(response) = responses.next().await {
             let Some(listed) = response else { continue };
-            if !listed.groups.is_empty() {
+            if listed.cluster_id != 0 && !listed.groups.is_empty() {
                 return Some(listed);
             }
-            best = Some(listed);
+            let rank = |it: &wire::ListClusterResponse| (it.cluster_id != 0, it.groups.len());
+            if best.as_ref().is_none_or(|best| rank(best) < rank(&listed)) {
+                best = Some(listed);
+            }
         }
         best
     }
 
-    /// Asks one name server about the cluster of this group. `None`: it does not respond.
+    /// Proposes an id for a cluster that has none, and returns the one that wins. All groups ask the name servers in the same
+    /// order, so the same one decides. 0: no name server responds.
+    pub(crate) async fn propose_cluster_id(&self, proposed_cluster_id: u64) -> u64 {
+        let asked = wire::ListClusterRequest { proposed_cluster_id, ..Default::default() };
+        let mut addresses = self.config.name_servers.clone();
+        addresses.sort_unstable();
+        for address in addresses {
+            if let Some(listed) = self.list_cluster(&address, asked.clone()).await {
+                return listed.cluster_id;
+            }
+        }
+        0
+    }
+
+    /// Asks one name server about the cluster of this group, and leaves out groups whose data belongs to another cluster.
+    /// `None`: it does not respond.
     async fn list_cluster(
         &self,
         address: &str,
@@ -120,7 +138,10 @@ impl Node {
         let asked = wire::ListClusterRequest { cluster: self.config.cluster.clone(), ..asked };
         let mut name_server = self.registry(address)?;
         let listed = name_server.list_cluster(in_time(TIMEOUT, asked)).await;
-        listed.ok().map(tonic::Response::into_inner)
+        let mut listed = listed.ok()?.into_inner();
+        let own = self.state.read().cluster_id;
+        listed.groups.retain(|it| own == 0 || it.cluster_id == 0 || it.cluster_id == own);
+        Some(listed)
     }
 
     /// Whether this group works with other broker groups. Without certificates, any process could register with a name server
@@ -291,7 +312,7 @@ mod tests {
             _: Request<wire::ListClusterRequest>,
         ) -> Result<Response<wire::ListClusterResponse>, Status> {
             let broker_groups = self.0.lock().pop_front().unwrap_or_default();
-            Ok(Response::new(wire::ListClusterResponse { groups: broker_groups }))
+            Ok(Response::new(wire::ListClusterResponse { groups: broker_groups, cluster_id: 0 }))
         }
     }
 

@@ -16,6 +16,7 @@ use serde::Serialize;
 
 use super::Service;
 use crate::admin::groups::ATTEMPTS_DEFAULT;
+use crate::background::definitions::new_id;
 use crate::call::Call;
 use crate::call::Caller;
 use crate::call::Failure;
@@ -176,7 +177,8 @@ pub(super) async fn group(node: &Node, name: &str) -> Result<(), Failure> {
 }
 
 async fn create(node: &Node, what: &str, name: &str, command: Command) -> Result<(), Failure> {
-    match node.proposer.propose(&Command::At(Box::new(command), DEFAULTS)).await? {
+    let times = wire::Times { id: new_id(), ..DEFAULTS };
+    match node.proposer.propose(&Command::At(Box::new(command), times)).await? {
         // Somebody else was faster.
         CommandReply::Rejected(Rejection::Exists(_)) => (),
         CommandReply::Rejected(rejection) => return Err(rejection.into()),

@@ -48,7 +48,7 @@ use raftmq_proto::raftmq as wire;
 const VERSION: u8 = 2;
 /// The last command kind of each feature level, starting with level 1. A release that adds kinds
 /// adds a level. The proposer rejects a command until the group has its level (docs/formats.md).
-const LAST_KINDS: [u8; 1] = [35];
+const LAST_KINDS: [u8; 1] = [37];
 /// The highest feature level that this version has.
 pub const FEATURE_LEVEL: u32 = LAST_KINDS.len() as u32;
 /// A level without features, which tests use to simulate the next release. Only builds with debug
@@ -116,6 +116,7 @@ pub enum Command {
     Drain(wire::Drain),
     NoteRemote(wire::NoteRemote),
     SplitQueues(wire::SplitQueues),
+    JoinCluster(wire::JoinCluster),
     /// One that creates, changes or deletes a topic, consumer group or user, with the time at which that happened.
     At(Box<Command>, wire::Times),
 }
@@ -326,9 +327,10 @@ pub fn encode(command: &Command) -> Encoded {
         Command::TrimQueues(message) => (33, message.encode_to_vec().into()),
         Command::NoteRemote(message) => (34, message.encode_to_vec().into()),
         Command::SplitQueues(message) => (35, message.encode_to_vec().into()),
+        Command::JoinCluster(message) => (37, message.encode_to_vec().into()),
         Command::At(command, times) => {
             let Encoded { kind, body, .. } = encode(command);
-            let at = wire::At { times: Some(*times) }.encode_to_vec();
+            let at = wire::At { times: Some(times.clone()) }.encode_to_vec();
             (kind, [&body[..], &at].concat().into())
         }
     };
@@ -545,6 +547,7 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
         33 => Command::TrimQueues(message(body)?),
         34 => Command::NoteRemote(message(body)?),
         35 => Command::SplitQueues(message(body)?),
+        37 => Command::JoinCluster(message(body)?),
         other => {
             let text = format!(
                 "command kind {other} is not known to {THIS_VERSION}: start the later version that wrote it"
@@ -703,7 +706,7 @@ mod tests {
                 levels[level as usize - 1].push(kind);
             }
         }
-        assert_eq!(levels, [Vec::from_iter(1..=35_u8)]);
+        assert_eq!(levels, [Vec::from_iter((1..=37_u8).filter(|kind| *kind != 36))]);
     }
 
     #[test]

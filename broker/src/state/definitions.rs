@@ -2,7 +2,9 @@
 //! out what they lack, and agree.
 //!
 //! Invariants: groups with the same times have the same hash; what was deleted does not come back from a group that has not
-//! heard of it, as long as it is among the last [`DELETED_MAX`].
+//! heard of it, as long as it is among the last [`DELETED_MAX`]; a deletion names an id, and deletes nothing else of that name.
+//!
+//! Two groups that create the same name at the same time draw different ids. Both keep the smaller one when they compare.
 //!
 //! Not here: what they do to a command (`apply::definitions`), telling other groups (`background::definitions`).
 
@@ -22,10 +24,18 @@ use super::keys::table;
 
 /// Deletions that are remembered: about 1 MB.
 const DELETED_MAX: usize = 10_000;
+/// Deletions that are remembered under one name.
+const DELETIONS_MAX: usize = 16;
 
 /// Of what has default settings, because a client asked for it: every other setting is newer.
-pub(crate) const DEFAULTS: wire::Times =
-    wire::Times { created_ms: 0, changed_ms: 1, deleted_ms: 0 };
+pub(crate) const DEFAULTS: wire::Times = wire::Times {
+    created_ms: 0,
+    changed_ms: 1,
+    deleted_ms: 0,
+    id: 0,
+    deletions: Vec::new(),
+    overrides: false,
+};
 
 /// A kind and a name.
 pub(crate) type Key = (Kind, String);
@@ -42,7 +52,7 @@ pub(crate) struct Definitions {
 impl Definitions {
     /// Of what never existed, all times are 0.
     pub(crate) fn times(&self, kind: Kind, name: &str) -> wire::Times {
-        self.times.get(&(kind, name.to_owned())).copied().unwrap_or_default()
+        self.times.get(&(kind, name.to_owned())).cloned().unwrap_or_default()
     }
 
     pub(crate) fn version(&self) -> wire::DefinitionsVersion {
@@ -57,14 +67,14 @@ impl Definitions {
     /// Replaces the times of one. Returns the deletion that is forgotten to make room.
     pub(super) fn put(&mut self, key: Key, times: wire::Times) -> Option<Key> {
         self.forget(&key);
-        self.times.insert(key.clone(), times);
         self.version.hash ^= hash(&key, &times);
         // Not the time of its creation, which no other group takes over: one that is ahead for good never looks for changes.
         let changed_ms = times.changed_ms.max(times.deleted_ms);
         self.version.newest_ms = self.version.newest_ms.max(changed_ms);
         if times.created_ms == 0 {
-            self.deleted.insert((times.deleted_ms, key));
+            self.deleted.insert((times.deleted_ms, key.clone()));
         }
+        self.times.insert(key, times);
         if self.deleted.len() <= DELETED_MAX {
             return None;
         }
@@ -86,10 +96,32 @@ pub(crate) fn newest_ms(times: &wire::Times) -> u64 {
     times.created_ms.max(times.changed_ms).max(times.deleted_ms)
 }
 
+/// Whether the one with this id was deleted at `since_ms` or later.
+pub(crate) fn is_deleted(times: &wire::Times, id: u64, since_ms: u64) -> bool {
+    times.deletions.iter().any(|it| it.id == id && it.deleted_ms >= since_ms)
+}
+
+/// Adds a deletion to the times of a name. The result does not depend on the order in which deletions arrive.
+pub(super) fn with_deletion(mut times: wire::Times, id: u64, deleted_ms: u64) -> wire::Times {
+    if !is_deleted(&times, id, deleted_ms) {
+        times.deletions.retain(|it| it.id != id);
+        times.deletions.push(wire::Deletion { id, deleted_ms });
+        times.deletions.sort_unstable_by_key(|it| (it.deleted_ms, it.id));
+        if times.deletions.len() > DELETIONS_MAX {
+            times.deletions.remove(0);
+        }
+    }
+    times.deleted_ms = times.deleted_ms.max(deleted_ms);
+    times
+}
+
 /// When it was created is for each group to know.
 fn hash((kind, name): &Key, times: &wire::Times) -> u64 {
-    let seed = times.changed_ms.rotate_left(32) ^ times.deleted_ms ^ ((*kind as u64) << 60);
-    xxh3_64_with_seed(name.as_bytes(), seed)
+    let deletions = times.deletions.iter().flat_map(|it| [it.id, it.deleted_ms]);
+    let numbers = [*kind as u64, times.id, times.changed_ms].into_iter().chain(deletions);
+    numbers.fold(xxh3_64_with_seed(name.as_bytes(), 0), |seed, number| {
+        xxh3_64_with_seed(&number.to_le_bytes(), seed)
+    })
 }
 
 impl State {

@@ -9,7 +9,7 @@
 //! | 5 progress | group id (4), topic id (4), queue id (4) | next offset (8); how many messages table 20 has of it (8), if any |
 //! | 6 in flight | group id (4), topic id (4), queue id (4), queue offset (8) | `InflightRecord` |
 //! | 7 message id | hour of storing (4), topic id (4), message id | queue id (4), queue offset (8), time (8), timer (20) if it is delayed |
-//! | 8 counters | name byte | next topic id, next group id, leader's time, totals, revision, trimmed index, backup, whether the group is drained |
+//! | 8 counters | name byte | next topic id, next group id, leader's time, totals, revision, trimmed index, backup, whether the group is drained, cluster id |
 //! | 9 timer | due time (8), log index (8), offset (4) | `TimerRecord` |
 //! | 10 timer by log | log index (8), offset (4), timer (20) | empty |
 //! | 11 half | topic id (4), transaction id | `HalfRecord` |

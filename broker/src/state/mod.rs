@@ -125,6 +125,8 @@ pub struct State {
     /// Replaced when they change.
     pub(crate) rules: Arc<Rules>,
     pub(crate) definitions: Definitions,
+    /// The id of the cluster to which this group belongs. 0: none yet.
+    pub(crate) cluster_id: u64,
     /// Producers are to send to other broker groups.
     pub(crate) is_draining: bool,
     pub(crate) consumptions: Consumptions,
@@ -305,6 +307,7 @@ impl Default for State {
             group_ids: BTreeMap::new(),
             rules: Arc::default(),
             definitions: Definitions::default(),
+            cluster_id: 0,
             is_draining: false,
             consumptions: Consumptions::default(),
             oldest: BTreeSet::new(),
@@ -537,6 +540,7 @@ impl State {
         if let Some(value) = store.get(&[table::COUNTERS, 3]) {
             self.backup = decode(&value);
         }
+        self.cluster_id = store.get(&[table::COUNTERS, 6]).map_or(0, |it| keys::u64_at(&it, 0));
         self.is_draining = store.get(&[table::COUNTERS, 4]).is_some_and(|value| value == [1]);
     }
 

@@ -165,7 +165,7 @@ pub fn commands() -> impl Strategy<Value = Command> {
             // The choices are now, a time before all entries, and two times between entries.
             let times_ms: [u64; 4] = [0, 1, 1_000_100, 1_000_300];
             let [created_ms, changed_ms, deleted_ms] = picks.map(|pick: usize| times_ms[pick]);
-            let times = wire::Times { created_ms, changed_ms, deleted_ms };
+            let times = wire::Times { created_ms, changed_ms, deleted_ms, ..Default::default() };
             Command::At(Box::new(command), times)
         }),
         1 => (1..4u32, 0..2u64).prop_map(|(topic_id, to_broker_group_id)| {

@@ -15,7 +15,14 @@ fn now(command: Command) -> Command {
 }
 
 fn at(command: Command, created_ms: u64, changed_ms: u64, deleted_ms: u64) -> Command {
-    Command::At(Box::new(command), wire::Times { created_ms, changed_ms, deleted_ms })
+    let times = wire::Times { created_ms, changed_ms, deleted_ms, ..Default::default() };
+    Command::At(Box::new(command), times)
+}
+
+/// The same command about the one with this id.
+fn of(id: u64, command: Command) -> Command {
+    let Command::At(command, times) = command else { panic!("it has no times") };
+    Command::At(command, wire::Times { id, ..times })
 }
 
 fn update(max_attempts: u32) -> Command {
@@ -68,6 +75,36 @@ fn what_is_deleted_comes_back_only_if_it_was_created_since() {
     assert_eq!(attempts_after(&mut replica, 103, create(70)), Some(3));
     assert_eq!(attempts_after(&mut replica, 104, at(delete(), 0, 0, 65)), Some(3));
     assert_eq!(attempts_after(&mut replica, 105, at(delete(), 0, 0, 80)), None);
+}
+
+#[test]
+fn a_deletion_from_another_group_deletes_only_the_id_that_it_names() {
+    let mut replica = Replica::new();
+    let delete = |id| {
+        let delete = Command::DeleteGroup(wire::DeleteGroup { name: "g".to_owned() });
+        of(id, at(delete, 0, 0, 150))
+    };
+    let create = |id| of(id, at(commands::group("g", 3), 50, 50, 0));
+    assert_eq!(attempts_after(&mut replica, 200, delete(8)), None);
+    assert_eq!(attempts_after(&mut replica, 201, create(7)), Some(3));
+    assert_eq!(attempts_after(&mut replica, 202, delete(9)), Some(3));
+    replica.reload();
+    assert_eq!(attempts_after(&mut replica, 203, delete(7)), None);
+    for id in [7, 8, 9] {
+        assert_eq!(attempts_after(&mut replica, 204, create(id)), None);
+    }
+}
+
+#[test]
+fn the_settings_of_a_cluster_replace_newer_ones_of_a_group_that_joins_it() {
+    let mut replica = Replica::new();
+    assert_eq!(attempts_after(&mut replica, 100, of(7, now(commands::group("g", 3)))), Some(3));
+    for (overrides, attempts) in [(false, 3), (true, 5)] {
+        let times =
+            wire::Times { id: 9, created_ms: 50, changed_ms: 50, overrides, ..Default::default() };
+        let told = Command::At(Box::new(update(5)), times);
+        assert_eq!(attempts_after(&mut replica, 200, told), Some(attempts));
+    }
 }
 
 #[test]

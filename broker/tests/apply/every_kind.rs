@@ -255,5 +255,6 @@ impl Writer {
         }
         let backup = wire::NoteBackup { broker_group_id: 7, begun_ms: self.time_ms };
         self.one(Command::NoteBackup(backup)).await;
+        self.one(Command::JoinCluster(wire::JoinCluster { cluster_id: 7 })).await;
     }
 }

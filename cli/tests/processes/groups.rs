@@ -219,3 +219,52 @@ fn a_returning_group_stores_nothing_in_a_topic_that_was_deleted_meanwhile() {
     let sent = send("orders", "new", &broker);
     assert_eq!(bodies(&broker_groups.b, "orders"), BTreeSet::from([sent]));
 }
+
+#[test]
+fn a_group_that_joins_deletes_nothing_and_one_of_another_cluster_is_rejected() {
+    let mut broker_groups = BrokerGroups::start();
+    let name_server = broker_groups.servers.nodes[0].client();
+    broker_groups.a.ok("topic create orders");
+    broker_groups.a.ok("group create readers");
+    let sent = BTreeSet::from([send("orders", "real", &name_server)]);
+
+    // A smoke test of the new machines, before they know the name servers.
+    broker_groups.b.name_server.clear();
+    broker_groups.b.run(0);
+    broker_groups.b.wait_for_voters(&[1]);
+    for line in [
+        "topic create orders",
+        "group create readers",
+        "topic delete orders",
+        "group delete readers",
+    ] {
+        broker_groups.b.ok(line);
+    }
+    broker_groups.b.ok("topic create new");
+    broker_groups.b.nodes[0].stop();
+    broker_groups.b.name_server.clone_from(&name_server);
+    broker_groups.run_b();
+    wait_for("the cluster has compared", || topics(&broker_groups.a).contains("new").then_some(()));
+    assert!(topics(&broker_groups.b).contains("orders"));
+    assert_eq!(bodies(&broker_groups.a, "orders"), sent);
+    assert!(names(&broker_groups.a.ok("group list --this-node"), "name").contains("readers"));
+
+    let (mut servers, mut foreign) = (Cluster::new(1), Cluster::new(1));
+    servers.run_name_server(0);
+    foreign.name_server = servers.nodes[0].client();
+    foreign.run(0);
+    foreign.wait_for_voters(&[1]);
+    foreign.ok("topic create foreign");
+    wait_for("it has founded its cluster", || {
+        foreign.nodes[0].log().contains("has joined its cluster").then_some(())
+    });
+    foreign.nodes[0].stop();
+    foreign.name_server = name_server;
+    foreign.run(0);
+    wait_for("it is rejected", || {
+        let status = foreign.status_of(0)?;
+        status["trouble"].as_str()?.contains("belongs to another cluster").then_some(())
+    });
+    assert!(!topics(&foreign).contains("orders"));
+    assert!(!topics(&broker_groups.a).contains("foreign"));
+}

@@ -108,7 +108,19 @@ impl NameServer for Registry {
         &self,
         request: Request<ListClusterRequest>,
     ) -> Result<Response<ListClusterResponse>, Status> {
-        let groups = self.table.read(|table, now| table.cluster(request.get_ref(), now));
-        self.table.answers.respond(&request, ListClusterResponse { groups })
+        let asked = request.get_ref();
+        if asked.proposed_cluster_id != 0 {
+            let caller = request.extensions().get::<Caller>();
+            if let Some(stranger) = caller.filter(|caller| caller.role < Role::Node) {
+                return Err(self.refuse(stranger));
+            }
+            let proposed = asked.proposed_cluster_id;
+            self.table.write(|table, _| table.propose_cluster_id(&asked.cluster, proposed));
+        }
+        let listed = self.table.read(|table, now| ListClusterResponse {
+            groups: table.cluster(asked, now),
+            cluster_id: table.cluster_id(&asked.cluster, now),
+        });
+        self.table.answers.respond(&request, listed)
     }
 }

@@ -1,5 +1,7 @@
 //! Commands that create, change or delete what all broker groups of a cluster have. Of what two groups did, the later
-//! counts, in whatever order it arrives.
+//! counts, in whatever order it arrives. A deletion from another group counts only for the id that it names.
+
+use std::sync::Arc;
 
 use prost::Message;
 use raftmq_proto::raftmq as wire;
@@ -15,7 +17,9 @@ use super::table;
 use crate::state::command::Command;
 use crate::state::definitions::Key;
 use crate::state::definitions::Kind;
+use crate::state::definitions::is_deleted;
 use crate::state::definitions::newest_ms;
+use crate::state::definitions::with_deletion;
 
 /// What a command does to a topic, consumer group or user.
 enum Change {
@@ -34,38 +38,61 @@ impl Step<'_> {
         let Some((key, change)) = changed(&command) else {
             return self.carry_out(state, command);
         };
-        let is_from_here = given == wire::Times::default();
+        let is_from_here = newest_ms(&given) == 0;
         if !is_shared(state, &key, &command) {
             // Other groups have no part in it.
-            return match is_from_here {
-                true => self.carry_out(state, command),
-                false => Ok(CommandReply::Done),
-            };
+            if !is_from_here {
+                return Ok(CommandReply::Done);
+            }
+            let is_new = matches!(command, Command::CreateTopic(_));
+            let reply = self.carry_out(state, command)?;
+            if is_new {
+                self.set_uid(state, &key.1, given.id);
+            }
+            return Ok(reply);
         }
         let known = state.definitions.times(key.0, &key.1);
         let is_here = state.has(key.0, &key.1);
         let now_ms = self.time_ms.max(newest_ms(&known).saturating_add(1));
         let or_now = |time_ms: u64| if time_ms == 0 { now_ms } else { time_ms };
         let (created_ms, changed_ms) = (or_now(given.created_ms), or_now(given.changed_ms));
+        // Another group has created the same name independently.
+        let is_namesake = given.created_ms > 0 && given.id != known.id && is_update(&command);
         let times = match (change, is_here) {
             (Change::Delete, _) => {
-                let deleted_ms = or_now(given.deleted_ms).max(known.deleted_ms);
-                let is_gone = !is_here || known.created_ms > deleted_ms;
-                if given.deleted_ms > 0 && is_gone {
-                    self.put_times(state, key, wire::Times { deleted_ms, ..known });
+                let is_told = given.deleted_ms > 0;
+                let id = if is_told { given.id } else { known.id };
+                let deleted_ms = or_now(given.deleted_ms);
+                let is_meant = is_here && known.id == id && known.created_ms <= deleted_ms;
+                let times = with_deletion(known, id, deleted_ms);
+                if is_told && !is_meant {
+                    self.put_times(state, key, times);
                     return Ok(CommandReply::Done);
                 }
-                wire::Times { deleted_ms, ..Default::default() }
+                wire::Times { created_ms: 0, changed_ms: 0, id: 0, ..times }
             }
-            (Change::Put, true) if changed_ms < known.changed_ms => {
+            (Change::Put, true) if is_namesake && is_deleted(&known, given.id, created_ms) => {
                 return Err(Rejection::Exists(key.1));
             }
-            (Change::Put, true) => wire::Times { changed_ms, ..known },
+            (Change::Put, true) if is_namesake && given.overrides => {
+                wire::Times { id: given.id, changed_ms: changed_ms.max(known.changed_ms), ..known }
+            }
+            (Change::Put, true) => {
+                let id = if is_namesake { known.id.min(given.id) } else { known.id };
+                if changed_ms < known.changed_ms {
+                    if id == known.id {
+                        return Err(Rejection::Exists(key.1));
+                    }
+                    self.put_times(state, key, wire::Times { id, ..known });
+                    return Ok(CommandReply::Done);
+                }
+                wire::Times { id, changed_ms, ..known }
+            }
             // Deleted since.
-            (Change::Put, false) if created_ms <= known.deleted_ms => {
+            (Change::Put, false) if is_deleted(&known, given.id, created_ms) => {
                 return Ok(CommandReply::Done);
             }
-            (Change::Put, false) => wire::Times { created_ms, changed_ms, ..known },
+            (Change::Put, false) => wire::Times { created_ms, changed_ms, id: given.id, ..known },
         };
         let queue_count = match &command {
             Command::UpdateTopic(update) if !is_from_here => update.queue_count.unwrap_or(0),
@@ -80,10 +107,31 @@ impl Step<'_> {
     }
 
     fn put_times(&mut self, state: &mut State, key: Key, times: wire::Times) {
+        if key.0 == Kind::Topic {
+            self.set_uid(state, &key.1, times.id);
+        }
         self.set(keys::definition_key(&key), times.encode_to_vec());
         if let Some(forgotten) = state.definitions.put(key, times) {
             self.unset(keys::definition_key(&forgotten));
         }
+    }
+
+    /// Writes the random id into the record of a topic, if the topic exists.
+    fn set_uid(&mut self, state: &mut State, name: &str, uid: u64) {
+        let Some(id) = state.topic_ids.get(name).copied() else { return };
+        if let Some(topic) = state.topics.get_mut(&id).filter(|topic| topic.record.uid != uid) {
+            Arc::make_mut(&mut topic.record).uid = uid;
+            self.batch.put(&keys::key(table::TOPIC, &[id]), &topic.record.encode_to_vec());
+        }
+    }
+
+    /// Records the cluster of this broker group. The first id stays for good.
+    pub(super) fn join_cluster(&mut self, state: &mut State, cluster_id: u64) -> CommandReply {
+        if state.cluster_id == 0 {
+            state.cluster_id = cluster_id;
+            self.batch.put(&[table::COUNTERS, 6], &cluster_id.to_be_bytes());
+        }
+        CommandReply::Done
     }
 
     /// Notes whether producers are to leave this broker group, and which group stores new messages of a topic. The topic
@@ -124,6 +172,15 @@ fn changed(command: &Command) -> Option<(Key, Change)> {
         _ => return None,
     };
     Some(((kind, name.clone()), change))
+}
+
+/// Whether a command changes something that exists.
+fn is_update(command: &Command) -> bool {
+    match command {
+        Command::UpdateTopic(_) | Command::UpdateGroup(_) => true,
+        Command::PutUser(put) => put.replaces != 0,
+        _ => false,
+    }
 }
 
 fn is_shared(state: &State, (kind, name): &Key, command: &Command) -> bool {

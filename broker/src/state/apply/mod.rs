@@ -264,6 +264,7 @@ impl Step<'_> {
             Command::Drain(command) => Ok(self.drain(state, &command)),
             Command::NoteRemote(command) => Ok(self.note_remote(&command)),
             Command::SplitQueues(command) => self.split_queues(state, command),
+            Command::JoinCluster(command) => Ok(self.join_cluster(state, command.cluster_id)),
             Command::At(..) => panic!("a command has times twice"),
         }
     }

@@ -223,7 +223,9 @@ impl Model {
             | Command::DeleteUser(_)
             | Command::NoteRemote(_)
             | Command::SplitQueues(_) => unreachable!("they change no message"),
-            Command::Drain(_) | Command::At(..) => unreachable!("there is one broker group"),
+            Command::Drain(_) | Command::JoinCluster(_) | Command::At(..) => {
+                unreachable!("there is one broker group")
+            }
             Command::Carry(carry) => {
                 for carried in carry.records {
                     self.carry(&carried.timer);
