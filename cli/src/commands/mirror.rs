@@ -285,7 +285,8 @@ async fn queues(clusters: &[Arc<Cluster>; 2], topic: &str) -> Result<[Vec<Queue>
     if ids(&here) != ids(&there) {
         return Err(CallError::Impossible(format!(
             "topic {topic} has {} queues in one cluster and {} in the other, or is divided among another number of broker \
-             groups: delete it in one of them, and it is made and copied there",
+             groups: add the missing queues or broker groups. Or let its consumers read it to the end in one cluster, and only \
+             then delete it there: the mirror creates and fills it again",
             here.len(),
             there.len()
         )));
@@ -305,7 +306,8 @@ async fn disorder(
     Ok(differs.then(|| {
         format!(
             "topic {topic} has message groups in {} queues in one cluster and in {} in the other, so a switch breaks their \
-             order: delete it in the cluster that applications do not use, and it is made and copied there",
+             order: delete it in the cluster that applications do not use, once its report says that nothing is left to copy \
+             from there. The mirror creates and fills it again",
             here.iter().sum::<u32>(),
             there.iter().sum::<u32>()
         )

@@ -9,6 +9,7 @@ use serde_json::Value;
 use serde_json::json;
 use tonic::Code;
 use tonic::Request;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::APPLIED_WITHIN;
 use super::Asked;
@@ -155,6 +156,12 @@ pub(super) fn config(session: &Session, asked: &Asked, request: &Frame) -> Resul
     // `raftmq mirror` marks copies with it. A topic recreated under the same name has a different id.
     config["attributes"]["raftmq.id"] =
         json!(format!("{broker_group_id:016x}.{}", topic.record.id));
+    // The mirror names its consumer group after it. Unlike the id of the broker group, it survives `cluster recover`.
+    if state.cluster_id != 0 {
+        let broker_group = session.service.node.config.broker_group.as_bytes();
+        let site = xxh3_64_with_seed(broker_group, state.cluster_id);
+        config["attributes"]["raftmq.site"] = json!(format!("{site:016x}"));
+    }
     // It makes no topic of a type that this protocol has no name for.
     if let [only @ 5..=6] = topic.record.message_types[..]
         && let Ok(only) = MessageType::try_from(only)

@@ -208,15 +208,33 @@ pub async fn make_topic(
     Err(CallError::Impossible(format!("topic {topic} was created, and not all brokers know it")))
 }
 
-/// Names a topic of a RaftMQ forever: the id changes when the topic is recreated, and also in a restored cluster.
-pub async fn topic_id(cluster: &Cluster, topic: &str, broker: &str) -> Result<String, CallError> {
+/// What identifies a topic in one broker group of a RaftMQ.
+pub struct TopicIds {
+    /// Changes when the topic is recreated, and when the group is recovered or restored: then offsets may be used again.
+    pub topic: String,
+    /// Stands for the cluster and the name of the broker group, and never changes.
+    pub site: String,
+}
+
+pub async fn topic_ids(
+    cluster: &Cluster,
+    topic: &str,
+    broker: &str,
+) -> Result<TopicIds, CallError> {
     let settings = settings_at(cluster, topic, broker).await?.ok_or_else(|| {
         CallError::NotFound(format!("topic {topic} does not exist any more at broker {broker}"))
     })?;
-    settings.attributes.get("raftmq.id").cloned().ok_or_else(|| {
-        let text = format!("broker {broker} is no RaftMQ: `raftmq migrate` copies from and to it");
-        CallError::Impossible(text)
-    })
+    let attribute = |name: &str| settings.attributes.get(name).cloned();
+    let text = match (attribute("raftmq.id"), attribute("raftmq.site")) {
+        (Some(topic), Some(site)) => return Ok(TopicIds { topic, site }),
+        (Some(_), None) => {
+            format!("broker {broker} has not joined its cluster yet: check its `name_servers`")
+        }
+        (None, _) => {
+            format!("broker {broker} is no RaftMQ: `raftmq migrate` copies from and to it")
+        }
+    };
+    Err(CallError::Impossible(text))
 }
 
 /// `None`: the broker does not have the topic.

@@ -25,6 +25,7 @@ use crate::commands::migrate::queue::QueueCopy;
 use crate::commands::migrate::queue::bound;
 use crate::commands::migrate::queue::next_offset;
 use crate::commands::migrate::settings;
+use crate::commands::migrate::settings::TopicIds;
 use crate::quantity;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -122,11 +123,11 @@ impl Pair {
     /// Finds where both directions resume. Returns the group that notes it, and what copies on each way.
     async fn begin(&self) -> Result<(String, [QueueCopy; 2]), CallError> {
         let id = |at: usize| {
-            settings::topic_id(&self.clusters[at], &self.topic, &self.queues[at].broker)
+            settings::topic_ids(&self.clusters[at], &self.topic, &self.queues[at].broker)
         };
         let (one, other) = tokio::try_join!(id(0), id(1))?;
         let group = group_name(&one, &other)?;
-        let copies = [self.copy_from(0, &one), self.copy_from(1, &other)];
+        let copies = [self.copy_from(0, &one.topic), self.copy_from(1, &other.topic)];
         let (one, other) = tokio::try_join!(self.range(0), self.range(1))?;
         let ranges = [one, other];
         let (one, other) = tokio::try_join!(self.noted(0, &group), self.noted(1, &group))?;
@@ -330,16 +331,17 @@ impl Pair {
     }
 }
 
-/// The group that notes how far the copies between two clusters are, by the ids of a topic in them.
-fn group_name(one: &str, other: &str) -> Result<String, CallError> {
-    let mut clusters = [one, other].map(|id| id.split('.').next().unwrap_or(id));
-    clusters.sort_unstable();
-    match clusters {
-        [one, other] if one == other => {
-            Err(CallError::Impossible("both addresses lead to the same cluster".to_owned()))
-        }
-        [one, other] => Ok(format!("{}{one}_{other}", settings::MIRROR_PREFIX)),
+/// The consumer group that records how far the copies between two broker groups are.
+///
+/// Its name survives the recovery of a site, and its offsets there go back together with the queues. So the mirror continues
+/// from them. It does not trust the marks of older copies, whose offsets the recovered site may have given to new messages.
+fn group_name(one: &TopicIds, other: &TopicIds) -> Result<String, CallError> {
+    if one.topic.split('.').next() == other.topic.split('.').next() {
+        return Err(CallError::Impossible("both addresses lead to the same cluster".to_owned()));
     }
+    let mut sites = [one.site.as_str(), other.site.as_str()];
+    sites.sort_unstable();
+    Ok(format!("{}{}", settings::MIRROR_PREFIX, sites.join("_")))
 }
 
 #[cfg(test)]
@@ -362,5 +364,15 @@ mod tests {
         }
         copying.abort();
         assert_eq!(pair.lag(0).lag_messages, None);
+    }
+
+    #[test]
+    fn a_recovered_site_keeps_the_consumer_group_of_the_mirror() {
+        let ids = |topic: &str, site: &str| TopicIds { topic: topic.into(), site: site.into() };
+        let west = ids("b.1", "west");
+        let before = group_name(&ids("a.1", "east"), &west).ok();
+        assert!(before.is_some());
+        assert_eq!(group_name(&west, &ids("c.1", "east")).ok(), before);
+        assert!(group_name(&west, &west).is_err());
     }
 }
