@@ -211,8 +211,27 @@ fn unread_count(node: &Node, topic_id: u32, group_id: Option<u32>) -> u64 {
     }
 }
 
+/// When the next delayed message or transaction check is due; 0 without one. Those of deleted topics do not hold up a drain,
+/// unless there are too many to read.
+fn first_due_ms(node: &Node) -> u64 {
+    let from_ms = node.state.read().next_due_ms;
+    let (mut due_ms, mut count) = (0, 0);
+    state::timers_from(node.raft.store(), from_ms, |timer, record, _| {
+        count += 1;
+        let counts =
+            count >= WAITING_MAX || node.state.read().topics.contains_key(&record.topic_id);
+        if counts {
+            due_ms = timer.due_ms;
+        }
+        !counts
+    });
+    due_ms
+}
+
 /// What is still to be consumed, delivered or looked at.
 fn left(node: &Node) -> wire::DrainBrokerGroupResponse {
+    // Read first: a message whose timer fires meanwhile is then counted in its queue.
+    let next_due_ms = first_due_ms(node);
     let ids = node.state.consumed();
     let consumed: HashSet<u32> = ids.iter().map(|ids| ids.1).collect();
     let lags = ids.into_iter().filter_map(|ids| {
@@ -253,7 +272,7 @@ fn left(node: &Node) -> wire::DrainBrokerGroupResponse {
         unconsumed_count,
         backlogs,
         fifo_topic_count,
-        next_due_ms: if state.next_due_ms == u64::MAX { 0 } else { state.next_due_ms },
+        next_due_ms,
         dead_letter_count,
         compacted_topics,
         sent_count: state.totals(state.time_ms)[0].now,

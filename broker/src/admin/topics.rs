@@ -38,18 +38,7 @@ pub(crate) async fn create(
     }
     check_retention(node, &message_types, request.compacted, request.retention_ms)?;
     check_lite(&message_types, request.lite_topics_max > 0 || request.lite_expiration_ms > 0)?;
-    let ordered_topic = request.name.clone();
-    let asked = wire::ListClusterRequest { ordered_topic, ..Default::default() };
-    if let Some(other) = node.other_broker_groups(asked).await.unwrap_or_default().first() {
-        let leader = match other.leader_peer_address.is_empty() {
-            true => ", which has no leader: start its nodes",
-            false => "",
-        };
-        let (topic, broker_group) = (&request.name, &other.name);
-        let text = format!("topic {topic} exists already, in broker group {broker_group}{leader}");
-        return Err(Status::already_exists(text));
-    }
-    forget_moved(node, &request.name).await?;
+    check_free(node, &request.name).await?;
     let is_ordered = route::is_ordered(&message_types, request.compacted);
     let command = Command::CreateTopic(wire::CreateTopic {
         queue_count: limit("queue_count", request.queue_count, QUEUES_DEFAULT, QUEUES_MAX)?,
@@ -70,6 +59,21 @@ pub(crate) async fn create(
         }
         other => panic!("creating a topic was answered with {other:?}"),
     }
+}
+
+/// Rejects a name that a topic of type FIFO or a compacted topic has in another broker group.
+async fn check_free(node: &Node, topic: &str) -> Result<(), Status> {
+    let asked = wire::ListClusterRequest { ordered_topic: topic.to_owned(), ..Default::default() };
+    if let Some(other) = node.other_broker_groups(asked).await.unwrap_or_default().first() {
+        let leader = match other.leader_peer_address.is_empty() {
+            true => ", which has no leader: start its nodes",
+            false => "",
+        };
+        let broker_group = &other.name;
+        let text = format!("topic {topic} exists already, in broker group {broker_group}{leader}");
+        return Err(Status::already_exists(text));
+    }
+    Box::pin(forget_moved(node, topic)).await
 }
 
 /// Deletes a topic that has moved to another broker group, if it no longer exists there: this group may have been down when it
@@ -254,6 +258,42 @@ pub(crate) async fn delete(
     };
     or_silent(node, &request.name, deleted).await?;
     Ok(wire::DeleteTopicResponse {})
+}
+
+pub(crate) async fn undelete(
+    node: &Node,
+    request: wire::UndeleteTopicRequest,
+) -> Result<wire::Topic, Status> {
+    let wire::UndeleteTopicRequest { name, deleted_name } = request;
+    names::new_topic(&name).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let deleted_name = if deleted_name.is_empty() { name.clone() } else { deleted_name };
+    let deleted = node.state.read().last_deleted(|topic| topic.name == deleted_name);
+    let Some(deleted) = deleted else {
+        let hours = state::UNDELETE_WITHIN_MS / 3_600_000;
+        return Err(Status::not_found(format!(
+            "no topic {deleted_name} was deleted within the last {hours} hours: check the name, or restore a backup"
+        )));
+    };
+    check_free(node, &name).await?;
+    let is_taken = node.state.read().topic(&name).is_some();
+    if is_taken {
+        return Err(Status::already_exists(format!(
+            "topic {name} exists: restore the deleted one under another name, with `raftmq topic undelete {} --as NAME`",
+            names::quoted(&deleted_name)
+        )));
+    }
+    let undelete = Command::UndeleteTopic(wire::UndeleteTopic { topic_id: deleted.id, name });
+    let times = wire::Times { id: deleted.uid, ..Default::default() };
+    match change(node, &Command::At(Box::new(undelete), times)).await? {
+        CommandReply::Topic(topic) => {
+            if route::is_ordered(&topic.message_types, topic.compacted) {
+                node.until_listed(&topic.name).await;
+            }
+            let state = node.state.read();
+            Ok(to_wire(&topic, state.topics.get(&topic.id).map_or(0, |topic| topic.lite.len())))
+        }
+        other => panic!("restoring a topic was answered with {other:?}"),
+    }
 }
 
 /// Corrects the answer that a topic does not exist, if its broker group is down.

@@ -381,6 +381,9 @@ async fn take_one(node: &Node, definition: &wire::Definition) -> Result<(), Prop
         return Ok(());
     }
     let times = wire::Times { deleted_ms: 0, deletions: Vec::new(), ..told.clone() };
+    if let Some(topic) = &definition.topic {
+        restore(node, topic, &times).await?;
+    }
     let (is_here, known) = {
         let state = node.state.read();
         (state.has(kind, &name), state.definitions.times(kind, &name))
@@ -403,6 +406,36 @@ async fn take_one(node: &Node, definition: &wire::Definition) -> Result<(), Prop
         true => Ok(()),
         false => begin(node, definition).await,
     }
+}
+
+/// Restores a topic that another group has restored, if this group has it among its deleted ones, or still under its earlier name.
+async fn restore(
+    node: &Node,
+    told: &wire::TopicRecord,
+    times: &wire::Times,
+) -> Result<(), ProposeError> {
+    let (id, created_ms) = (times.id, times.created_ms);
+    let is_here = node.state.read().topic(&told.name).is_some();
+    if is_here || id == 0 {
+        return Ok(());
+    }
+    if told.was_renamed {
+        let earlier = node.state.in_topics(|it| (it.record.uid == id).then(|| it.record.clone()));
+        let deletion = wire::Deletion { id, deleted_ms: created_ms.saturating_sub(1).max(1) };
+        for topic in earlier {
+            node.proposer.propose(&delete(Kind::Topic, &topic.name, &deletion)).await?;
+        }
+    }
+    let deleted = node.state.read().last_deleted(|topic| topic.uid == id);
+    if let Some(deleted) = deleted {
+        let undelete = wire::UndeleteTopic { topic_id: deleted.id, name: told.name.clone() };
+        // Its settings count as older than those of the other group, which the caller applies next.
+        let times = wire::Times { id, created_ms, ..DEFAULTS };
+        node.proposer
+            .propose(&Command::At(Box::new(Command::UndeleteTopic(undelete)), times))
+            .await?;
+    }
+    Ok(())
 }
 
 /// The command for a deletion that another group has made.

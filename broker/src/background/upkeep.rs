@@ -1,6 +1,6 @@
 //! What the leader does automatically about deliveries whose time ran out: keep them for an owner that
 //! lives, move exhausted ones to the dead letters, wake somebody for the rest. It also commits the offsets that
-//! came with pulls.
+//! came with pulls, and purges deleted topics when their grace period has ended.
 
 use std::collections::HashMap;
 use std::collections::HashSet;
@@ -26,6 +26,7 @@ use crate::state::Out;
 use crate::state::RENEW_BEFORE_MS;
 use crate::state::RENEWAL_MS;
 use crate::state::Topic;
+use crate::state::UNDELETE_WITHIN_MS;
 use crate::state::command::Command;
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
@@ -142,9 +143,28 @@ async fn sweep(node: &Node) {
                 let _ = node.proposer.propose(&Command::Unsubscribe(unsubscribe)).await;
             }
             lite_topics::sweep(node, since.elapsed()).await;
+            purge_topics(node, clock::now_ms()).await;
         } else {
             node.lanes.filter_bytes.store(0, Ordering::Relaxed);
         }
+    }
+}
+
+/// Purges the deleted topics whose grace period has ended at `now_ms`.
+async fn purge_topics(node: &Node, now_ms: u64) {
+    let until_ms = now_ms.saturating_sub(UNDELETE_WITHIN_MS);
+    loop {
+        let expired = node.state.read().last_deleted(|topic| topic.deleted_ms <= until_ms);
+        let Some(topic) = expired else { return };
+        let purge = Command::PurgeTopic(wire::PurgeTopic { topic_id: topic.id });
+        if node.proposer.propose(&purge).await.is_err() {
+            // The next sweep does it.
+            return;
+        }
+        tracing::info!(
+            topic = topic.name.as_str(),
+            "purged a deleted topic after its grace period"
+        );
     }
 }
 
@@ -555,6 +575,24 @@ pub(crate) mod tests {
         node.proposer.propose(&Command::Renew(renew)).await.unwrap();
         assert!(take().is_empty());
         assert!(node.lanes.arrived_within(Duration::MAX).is_empty());
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_deleted_topic_is_purged_after_its_grace_period() {
+        let (node, raft, _directory) = assemble_alone().await;
+        node.until_leading().await;
+        let create = wire::CreateTopic { name: "t".to_owned(), ..Default::default() };
+        let times = wire::Times { id: 7, ..Default::default() };
+        let create = Command::At(Box::new(Command::CreateTopic(create)), times);
+        for command in [create, Command::DeleteTopic(wire::DeleteTopic { name: "t".to_owned() })] {
+            node.proposer.propose(&command).await.unwrap();
+        }
+        let deleted_ms = node.state.read().deleted_topics[&1].record.deleted_ms;
+        for (age_ms, count) in [(UNDELETE_WITHIN_MS - 1, 1), (UNDELETE_WITHIN_MS, 0)] {
+            purge_topics(&node, deleted_ms + age_ms).await;
+            assert_eq!(node.state.read().deleted_topics.len(), count);
+        }
         raft.shutdown().await;
     }
 }

@@ -91,6 +91,7 @@ pub(super) const ROUTES: &[(&str, &str, &str, &str)] = &[
     ("GET", "/v1/topics/{name}", "Admin/DescribeTopic", "describe_topic"),
     ("PATCH", "/v1/topics/{name}", "Admin/UpdateTopic", "update_topic"),
     ("DELETE", "/v1/topics/{name}", "Admin/DeleteTopic", "delete_topic"),
+    ("POST", "/v1/topics/{name}/undelete", "Admin/UndeleteTopic", "undelete_topic"),
     ("GET", "/v1/topics/{topic}/lite-topics", "Admin/ListLiteTopics", "list_lite_topics"),
     ("POST", "/v1/topics/{topic}/messages", "Console/Send", "send_message"),
     ("GET", "/v1/topics/{topic}/messages", "Admin/PeekMessages", "peek_messages"),

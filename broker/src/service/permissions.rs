@@ -84,7 +84,7 @@ impl RequestName {
 
             "create_topic" => topic(&[Create]),
             "update_topic" => topic(&[Update]),
-            "delete_topic" => topic(&[Delete]),
+            "delete_topic" | "undelete_topic" => topic(&[Delete]),
             "create_group" => group(&[Create]),
             "update_group" | "purge_dead_letters" => group(&[Update]),
             // It sends, and consumers of the group can make up dead letters.

@@ -48,7 +48,7 @@ use raftmq_proto::raftmq as wire;
 const VERSION: u8 = 2;
 /// The last command kind of each feature level, starting with level 1. A release that adds kinds
 /// adds a level. The proposer rejects a command until the group has its level (docs/formats.md).
-const LAST_KINDS: [u8; 1] = [37];
+const LAST_KINDS: [u8; 1] = [39];
 /// The highest feature level that this version has.
 pub const FEATURE_LEVEL: u32 = LAST_KINDS.len() as u32;
 /// A level without features, which tests use to simulate the next release. Only builds with debug
@@ -117,6 +117,8 @@ pub enum Command {
     NoteRemote(wire::NoteRemote),
     SplitQueues(wire::SplitQueues),
     JoinCluster(wire::JoinCluster),
+    UndeleteTopic(wire::UndeleteTopic),
+    PurgeTopic(wire::PurgeTopic),
     /// One that creates, changes or deletes a topic, consumer group or user, with the time at which that happened.
     At(Box<Command>, wire::Times),
 }
@@ -328,6 +330,8 @@ pub fn encode(command: &Command) -> Encoded {
         Command::NoteRemote(message) => (34, message.encode_to_vec().into()),
         Command::SplitQueues(message) => (35, message.encode_to_vec().into()),
         Command::JoinCluster(message) => (37, message.encode_to_vec().into()),
+        Command::UndeleteTopic(message) => (38, message.encode_to_vec().into()),
+        Command::PurgeTopic(message) => (39, message.encode_to_vec().into()),
         Command::At(command, times) => {
             let Encoded { kind, body, .. } = encode(command);
             let at = wire::At { times: Some(times.clone()) }.encode_to_vec();
@@ -353,8 +357,10 @@ fn changes(command: &Command) -> usize {
         Command::CommitOffsets(commit) => commit.queues.len(),
         Command::Trim(_) | Command::TrimQueues(_) | Command::ExpireLiteTopics(_) => CHANGES_MAX,
         Command::UpdateTopic(update) if update.queue_count.is_some() => CHANGES_MAX,
-        Command::SplitQueues(_) => CHANGES_MAX,
-        Command::DeleteTopic(_) | Command::DeleteGroup(_) => DELETION_CHANGES,
+        Command::SplitQueues(_) | Command::UndeleteTopic(_) => CHANGES_MAX,
+        Command::DeleteTopic(_) | Command::PurgeTopic(_) | Command::DeleteGroup(_) => {
+            DELETION_CHANGES
+        }
         Command::At(command, _) => changes(command),
         Command::Carry(carry) => carry.records.len(),
         // Out of one queue, and into another.
@@ -500,7 +506,7 @@ pub(crate) fn decode_entry_of(
 
 /// The times behind a command that creates, changes or deletes a topic, consumer group or user, if it has any.
 fn decode_times(kind: u8, body: &[u8]) -> Result<Option<wire::Times>, DecodeError> {
-    if !matches!(kind, 2..=5 | 22 | 23 | 29 | 30) {
+    if !matches!(kind, 2..=5 | 22 | 23 | 29 | 30 | 38) {
         return Ok(None);
     }
     let at = wire::At::decode(body).map_err(|error| DecodeError(error.to_string()))?;
@@ -548,6 +554,8 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
         34 => Command::NoteRemote(message(body)?),
         35 => Command::SplitQueues(message(body)?),
         37 => Command::JoinCluster(message(body)?),
+        38 => Command::UndeleteTopic(message(body)?),
+        39 => Command::PurgeTopic(message(body)?),
         other => {
             let text = format!(
                 "command kind {other} is not known to {THIS_VERSION}: start the later version that wrote it"
@@ -706,7 +714,7 @@ mod tests {
                 levels[level as usize - 1].push(kind);
             }
         }
-        assert_eq!(levels, [Vec::from_iter((1..=37_u8).filter(|kind| *kind != 36))]);
+        assert_eq!(levels, [Vec::from_iter((1..=39_u8).filter(|kind| *kind != 36))]);
     }
 
     #[test]

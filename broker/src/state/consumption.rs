@@ -482,6 +482,8 @@ pub(crate) struct Consumptions {
     /// Ids of deleted topics and groups whose consumptions wait for [`Self::take_deleted`]. Nothing else finds those.
     deleted_topics: BTreeSet<u32>,
     deleted_groups: BTreeSet<u32>,
+    /// Ids of deleted topics that can still be restored. Their consumptions stay, and nothing finds them either.
+    hidden_topics: BTreeSet<u32>,
     /// What `by_client` still has of those that were taken.
     stale_clients: Vec<(Arc<str>, (u32, u32))>,
     /// Number of subscriptions to lite topics, of all clients in all groups.
@@ -529,7 +531,7 @@ impl Consumptions {
     ) -> impl Iterator<Item = ((u32, u32), &Consumption)> {
         let range = self.by_topic.range((topic_id, 0)..=(topic_id, u32::MAX));
         let all = range.map(|((topic_id, group_id), it)| ((*group_id, *topic_id), it));
-        let exists = !self.deleted_topics.contains(&topic_id);
+        let exists = !self.is_topic_deleted(topic_id);
         all.take_while(move |_| exists).filter(move |(ids, _)| !self.is_deleted(*ids))
     }
 
@@ -602,7 +604,22 @@ impl Consumptions {
 
     /// Deletes those of a topic, in constant time. Its id is never used again.
     pub(super) fn delete_of_topic(&mut self, topic_id: u32) {
+        self.hidden_topics.remove(&topic_id);
         self.deleted_topics.insert(topic_id);
+    }
+
+    /// Hides those of a topic until [`Self::show_of_topic`] or [`Self::delete_of_topic`].
+    pub(super) fn hide_of_topic(&mut self, topic_id: u32) {
+        self.hidden_topics.insert(topic_id);
+    }
+
+    /// Undoes [`Self::hide_of_topic`].
+    pub(super) fn show_of_topic(&mut self, topic_id: u32) {
+        self.hidden_topics.remove(&topic_id);
+    }
+
+    fn is_topic_deleted(&self, topic_id: u32) -> bool {
+        self.deleted_topics.contains(&topic_id) || self.hidden_topics.contains(&topic_id)
     }
 
     /// The same for a group.
@@ -611,7 +628,7 @@ impl Consumptions {
     }
 
     fn is_deleted(&self, (group_id, topic_id): (u32, u32)) -> bool {
-        self.deleted_topics.contains(&topic_id) || self.deleted_groups.contains(&group_id)
+        self.is_topic_deleted(topic_id) || self.deleted_groups.contains(&group_id)
     }
 
     /// Removes one that was deleted, and returns it with its ids. [`Self::sweep`] forgets its clients later.

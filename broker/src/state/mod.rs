@@ -102,6 +102,9 @@ pub const ENDED_WINDOW_MS: u64 = 24 * 3_600_000;
 /// since it decides what is in the topic.
 pub const DELETION_KEPT_MS: u64 = 72 * 3_600_000;
 
+/// How long a deleted topic can be restored. The leader purges it afterwards.
+pub(crate) const UNDELETE_WITHIN_MS: u64 = 24 * 3_600_000;
+
 /// How many moved index entries are read at most while the state is locked.
 const MOVED_LOOKED_AT_MAX: usize = 1000;
 /// How many messages of a queue are read one after the other, which takes as long as one search, before others are passed
@@ -113,6 +116,9 @@ const READ_ON_MAX: usize = 16;
 pub struct State {
     pub(crate) topics: BTreeMap<u32, Topic>,
     topic_ids: BTreeMap<String, u32>,
+    /// Deleted topics that can be restored, by id. Their keys stay in the tables. Retention ignores them, so their queues may
+    /// begin with messages that are gone: restoring trims those.
+    pub(crate) deleted_topics: BTreeMap<u32, Topic>,
     /// Queues of topics with a retention of their own, by when their first message is too old or before that:
     /// (milliseconds since 1970, topic id, queue id). Replicas may differ here.
     expiring: BTreeSet<(u64, u32, u32)>,
@@ -151,7 +157,7 @@ pub struct State {
     pub(crate) next_due_ms: u64,
     /// The newest complete backup that is on record.
     pub(crate) backup: wire::NoteBackup,
-    /// Deleted topics whose lite topics are still in `oldest`, from this queue id on.
+    /// Purged topics whose lite topics are still in `oldest`, from this queue id on.
     deleted_parents: Vec<(Topic, u32)>,
     /// What was deleted and takes long to free: not while the state is locked.
     gone: Vec<Box<dyn Any + Send + Sync>>,
@@ -300,6 +306,7 @@ impl Default for State {
         Self {
             topics: BTreeMap::new(),
             topic_ids: BTreeMap::new(),
+            deleted_topics: BTreeMap::new(),
             expiring: BTreeSet::new(),
             overdue: BTreeSet::new(),
             compacted: BTreeSet::new(),
@@ -388,8 +395,47 @@ impl State {
         queue.map_or(0, |queue| queue.first.stored_ms)
     }
 
+    /// Of the deleted topics for which `is_wanted` holds, the one that was deleted last.
+    pub(crate) fn last_deleted(
+        &self,
+        is_wanted: impl Fn(&wire::TopicRecord) -> bool,
+    ) -> Option<Arc<wire::TopicRecord>> {
+        let wanted = self.deleted_topics.values().filter(|topic| is_wanted(&topic.record));
+        wanted.max_by_key(|topic| topic.record.deleted_ms).map(|topic| topic.record.clone())
+    }
+
+    /// A topic that exists, or that is deleted and can be restored.
+    pub(crate) fn kept_topic(&self, topic_id: u32) -> Option<&Topic> {
+        self.topics.get(&topic_id).or_else(|| self.deleted_topics.get(&topic_id))
+    }
+
+    /// See [`Self::kept_topic`].
+    fn kept_topic_mut(&mut self, topic_id: u32) -> Option<&mut Topic> {
+        match self.topics.get_mut(&topic_id) {
+            Some(topic) => Some(topic),
+            None => self.deleted_topics.get_mut(&topic_id),
+        }
+    }
+
+    /// Moves a topic that no longer has its name to the deleted ones, where neither clients nor retention find it.
+    fn hide_topic(&mut self, topic_id: u32) {
+        let Some(topic) = self.topics.get(&topic_id) else { return };
+        // There may be millions of lite topics: trims drop the rest when they come to them.
+        let queues = topic.queues_from(0).take(topic.queues.len() + RELEASED_MAX);
+        for queue_id in Vec::from_iter(queues.map(|(queue_id, _)| queue_id)) {
+            self.set_first(topic_id, queue_id, None);
+        }
+        self.compacted.remove(&topic_id);
+        self.consumptions.hide_of_topic(topic_id);
+        if let Some(topic) = self.topics.remove(&topic_id) {
+            self.deleted_topics.insert(topic_id, topic);
+        }
+    }
+
     fn insert_topic(&mut self, record: wire::TopicRecord) {
-        self.topic_ids.insert(record.name.clone(), record.id);
+        if record.deleted_ms == 0 {
+            self.topic_ids.insert(record.name.clone(), record.id);
+        }
         if record.compacted {
             self.compacted.insert(record.id);
         }
@@ -512,6 +558,10 @@ impl State {
             state.consumptions.subscribe_lite(ids, &client_id, keys::u32_at(key, 9));
         });
         state.find_deleted();
+        let deleted = state.topics.values().filter(|topic| topic.record.deleted_ms > 0);
+        for topic_id in Vec::from_iter(deleted.map(|topic| topic.record.id)) {
+            state.hide_topic(topic_id);
+        }
         store.scan(&[table::TIMER], &[table::TIMER + 1], |key, _| {
             state.next_due_ms = keys::timer_at(key, 1).due_ms;
             false
@@ -631,7 +681,7 @@ impl State {
     }
 
     fn has_queue(&self, topic_id: u32, queue_id: u32) -> bool {
-        self.topics.get(&topic_id).is_some_and(|topic| topic.queue(queue_id).is_some())
+        self.kept_topic(topic_id).is_some_and(|topic| topic.queue(queue_id).is_some())
     }
 
     /// Whether a moved index entry is gone when everything has gone that came into its queue before entry `before`.

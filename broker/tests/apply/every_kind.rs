@@ -255,6 +255,19 @@ impl Writer {
         }
         let backup = wire::NoteBackup { broker_group_id: 7, begun_ms: self.time_ms };
         self.one(Command::NoteBackup(backup)).await;
+        let times = wire::Times { id: 7, ..Default::default() };
+        let topic_id =
+            self.create(Command::At(Box::new(simple::topic("gone", 1)), times.clone())).await;
+        let name = || "gone".to_owned();
+        let undelete = Command::UndeleteTopic(wire::UndeleteTopic { topic_id, name: name() });
+        for command in [
+            Command::DeleteTopic(wire::DeleteTopic { name: name() }),
+            Command::At(Box::new(undelete), times),
+            Command::DeleteTopic(wire::DeleteTopic { name: name() }),
+            Command::PurgeTopic(wire::PurgeTopic { topic_id }),
+        ] {
+            self.one(command).await;
+        }
         self.one(Command::JoinCluster(wire::JoinCluster { cluster_id: 7 })).await;
     }
 }

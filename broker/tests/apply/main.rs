@@ -26,4 +26,5 @@ mod setup;
 mod timers;
 mod totals;
 mod transactions;
+mod undelete;
 mod users;

@@ -16,6 +16,7 @@ use raftmq_proto::raftmq::DescribeTopicRequest;
 use raftmq_proto::raftmq::DescribeTopicResponse;
 use raftmq_proto::raftmq::ListTopicsRequest;
 use raftmq_proto::raftmq::Topic;
+use raftmq_proto::raftmq::UndeleteTopicRequest;
 use raftmq_proto::raftmq::UpdateTopicRequest;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::v2::MessageType;
@@ -41,6 +42,7 @@ Examples:
   raftmq topic update orders --send-rate 500   messages a second; 0 is no limit
   raftmq topic update orders --queues 32 --retention 12h
   raftmq topic describe orders
+  raftmq topic undelete orders                 within 24 hours of its deletion
   raftmq topic list --output json";
 
 /// Create, change, list, describe and delete topics.
@@ -121,10 +123,18 @@ enum Verb {
         #[command(flatten)]
         read: ReadArgs,
     },
-    /// Delete a topic and all messages in it
+    /// Delete a topic and all messages in it; it can be restored for 24 hours
     Delete {
         /// The topic
         name: String,
+    },
+    /// Restore a deleted topic with its messages and consumer offsets
+    Undelete {
+        /// The name of the deleted topic; of several, the one that was deleted last is restored
+        name: String,
+        /// Restore it under this name, because its own one is in use again
+        #[arg(long = "as", value_name = "NAME")]
+        new_name: Option<String>,
     },
 }
 
@@ -215,6 +225,13 @@ pub async fn run(args: TopicArgs) -> Result<(), Failure> {
             let request = DeleteTopicRequest { name: name.clone() };
             admin.anywhere(request, AdminClient::delete_topic).await?;
             output.print(&json!({ "deleted": name }), |_| format!("topic {name} is deleted"))
+        }
+        Verb::Undelete { name: deleted_name, new_name } => {
+            let name = new_name.unwrap_or_else(|| deleted_name.clone());
+            let request = UndeleteTopicRequest { name, deleted_name };
+            let topic = admin.anywhere(request, AdminClient::undelete_topic).await?;
+            output
+                .print(&TopicView::from(topic), |topic| format!("topic {} is restored", topic.name))
         }
     }
 }

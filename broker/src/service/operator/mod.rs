@@ -89,6 +89,8 @@ enum At {
 struct Row<R, A> {
     name: &'static str,
     subject: fn(&R) -> Subject<'_>,
+    /// Another topic for which the operator needs the same permission. Empty: none.
+    second_topic: fn(&R) -> &str,
     at: At,
     /// Makes the same call at another node.
     relay: fn(Other, Request<R>) -> BoxFuture<'static, Answer<A>>,
@@ -103,6 +105,7 @@ impl<R, A> Row<R, A> {
         Self {
             name,
             subject: |_| Subject::default(),
+            second_topic: |_| "",
             at: At::Anywhere,
             relay: |_, _| unreachable!("every node carries it out itself"),
             carry_out,
@@ -162,6 +165,10 @@ impl OperatorService {
             }
         };
         self.node.allow(&access, (row.subject)(request.get_ref())).map_err(|it| refused(&it))?;
+        let second_topic = (row.second_topic)(request.get_ref());
+        if !second_topic.is_empty() {
+            self.node.allow(&access, Subject::topic(second_topic)).map_err(|it| refused(&it))?;
+        }
         Ok(Some(access))
     }
 

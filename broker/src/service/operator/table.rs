@@ -16,8 +16,8 @@ use crate::state::definitions::Kind;
 /// Hands the table to the macro `$each`.
 ///
 /// A row has the method of `admin.proto`, its request and its answer; then the function of `admin` that carries it out,
-/// and where ([`At`]). `about` names the fields with its topic and consumer group, for access control;
-/// `tells` what other broker groups are told of afterwards.
+/// and where ([`At`]). `about` names the fields with its topic and consumer group, for access control, and `also` a
+/// field with a second topic; `tells` what other broker groups are told of afterwards.
 macro_rules! operator_calls {
     ($each:ident) => {
         $each! {
@@ -27,6 +27,8 @@ macro_rules! operator_calls {
                 { topics::update, Leader, about topic(name), tells Topic(name) }
             delete_topic(DeleteTopicRequest) -> DeleteTopicResponse
                 { topics::delete, Leader, about topic(name), tells Topic(name) }
+            undelete_topic(UndeleteTopicRequest) -> Topic
+                { topics::undelete, ConfirmedLeader, about topic(name), also (deleted_name), tells Topic(name) }
             list_topics(ListTopicsRequest) -> ListTopicsResponse { topics::list, HereIf(this_node) }
             describe_topic(DescribeTopicRequest) -> DescribeTopicResponse
                 { topics::describe, HereIf(this_node), about topic(name) }
@@ -93,7 +95,7 @@ macro_rules! methods {
     (
         $($call:ident($request:ident) -> $answer:ident {
             $file:ident::$function:ident, $at:ident $(($which:ident))?
-            $(, about $about:ident($($field:ident),+))? $(, tells $kind:ident($name:ident))?
+            $(, about $about:ident($($field:ident),+))? $(, also ($also:ident))? $(, tells $kind:ident($name:ident))?
         })*
         [$($read:ident($of:ident) -> $stream:ident($part:ident) { $in_file:ident::$reader:ident })*]
     ) => {
@@ -101,6 +103,7 @@ macro_rules! methods {
             $(pub(crate) fn $call(&self, request: Request<wire::$request>) -> BoxFuture<'_, Answer<wire::$answer>> {
                 let row = Row::<wire::$request, wire::$answer> {
                     $(subject: |asked| Subject::$about($(&asked.$field),+),)?
+                    $(second_topic: |asked| asked.$also.as_str(),)?
                     at: At::$at $((request.get_ref().$which))?,
                     relay: |mut other, request| Box::pin(async move { other.$call(request).await }),
                     $(tells: Some((Kind::$kind, request.get_ref().$name.clone())),)?

@@ -69,7 +69,7 @@ impl Step<'_> {
 
     /// Counts a message that comes, or one that goes.
     fn count_newest(&mut self, state: &mut State, record: &wire::TimerRecord, comes: bool) {
-        let topic = state.topics.get_mut(&record.topic_id);
+        let topic = state.kept_topic_mut(record.topic_id);
         let Some(queue) = topic.and_then(|topic| topic.queue_mut(record.queue_id)) else { return };
         let Some(newest) = &mut queue.newest else { return };
         let bytes = u64::from(IndexEntry::decode(&record.entry).length);

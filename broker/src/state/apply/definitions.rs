@@ -14,6 +14,7 @@ use super::State;
 use super::Step;
 use super::keys;
 use super::table;
+use crate::state::Topic;
 use crate::state::command::Command;
 use crate::state::definitions::Key;
 use crate::state::definitions::Kind;
@@ -163,6 +164,7 @@ fn changed(command: &Command) -> Option<(Key, Change)> {
     let (kind, name, change) = match command {
         Command::CreateTopic(it) => (Kind::Topic, &it.name, Put),
         Command::UpdateTopic(it) => (Kind::Topic, &it.name, Put),
+        Command::UndeleteTopic(it) => (Kind::Topic, &it.name, Put),
         Command::DeleteTopic(it) => (Kind::Topic, &it.name, Delete),
         Command::CreateGroup(it) => (Kind::ConsumerGroup, &it.name, Put),
         Command::UpdateGroup(it) => (Kind::ConsumerGroup, &it.name, Put),
@@ -186,6 +188,7 @@ fn is_update(command: &Command) -> bool {
 fn is_shared(state: &State, (kind, name): &Key, command: &Command) -> bool {
     let is_ordered = match command {
         Command::CreateTopic(topic) => route::is_ordered(&topic.message_types, topic.compacted),
+        Command::UndeleteTopic(it) => state.kept_topic(it.topic_id).is_some_and(Topic::is_ordered),
         _ => false,
     };
     !is_ordered && state.is_shared(*kind, name)

@@ -265,6 +265,8 @@ impl Step<'_> {
             Command::NoteRemote(command) => Ok(self.note_remote(&command)),
             Command::SplitQueues(command) => self.split_queues(state, command),
             Command::JoinCluster(command) => Ok(self.join_cluster(state, command.cluster_id)),
+            Command::UndeleteTopic(command) => self.undelete_topic(state, command),
+            Command::PurgeTopic(command) => Ok(self.purge_topic(state, command.topic_id)),
             Command::At(..) => panic!("a command has times twice"),
         }
     }
@@ -454,7 +456,8 @@ impl Step<'_> {
         queue_id: u32,
         entry: IndexEntry,
     ) -> Option<(u32, u64)> {
-        let topic = state.topics.get_mut(&topic_id)?;
+        // Delayed messages also come into a deleted topic, which may be restored.
+        let topic = state.kept_topic_mut(topic_id)?;
         let lite = state::is_lite(queue_id);
         let queue_id = if lite { queue_id } else { queue_id % topic.queues.len() as u32 };
         let queue = topic.queue_mut(queue_id)?;

@@ -144,6 +144,28 @@ impl Step<'_> {
         cuts
     }
 
+    /// Does for a restored topic what the trims have left out while it was deleted, and lets later ones find its queues.
+    pub(super) fn trim_restored(&mut self, state: &mut State, topic_id: u32) {
+        let Some(topic) = state.topics.get(&topic_id) else { return };
+        let queues = topic.queues_from(0).filter(|(_, it)| it.min < it.max && it.newest.is_none());
+        for (queue_id, queue) in Vec::from_iter(queues.map(|(queue_id, it)| (queue_id, *it))) {
+            let before = state.trimmed_before;
+            // `first` is never later than the first message, so most queues need not be read.
+            if queue.first.enqueued_index >= before {
+                state.set_first(topic_id, queue_id, Some(queue.first));
+                continue;
+            }
+            let min = first_kept(queue, before, |from, to, visit| {
+                self.index_entries((topic_id, queue_id), from, to, visit);
+            });
+            if min == queue.min {
+                state.set_first(topic_id, queue_id, self.first_of(topic_id, queue_id, queue));
+            } else {
+                self.trim_queue(state, topic_id, queue_id, min);
+            }
+        }
+    }
+
     /// When the first message of a queue came into it, or a time before that.
     fn first_of(&self, topic_id: u32, queue_id: u32, queue: Queue) -> Option<First> {
         match self.first_index_entry(topic_id, queue_id, queue.min, queue.max) {

@@ -159,8 +159,22 @@ impl Step<'_> {
         for carried in &carry.records {
             let Some(record) = self.any_timer(&carried.timer) else { continue };
             let before = IndexEntry::decode(&record.entry);
-            if !state.topics.contains_key(&record.topic_id) {
+            // The leader leaves out the record of a deleted topic, which must not hold up retention.
+            let is_left_out = carried.record.is_empty() && before.length > 0;
+            if is_left_out && state.topics.contains_key(&record.topic_id) {
+                // It was restored since: the leader carries the record in its next round.
+                continue;
+            }
+            if state.kept_topic(record.topic_id).is_none() {
                 self.remove_timer(&carried.timer, &before);
+                continue;
+            }
+            if is_left_out {
+                self.remove_timer(&carried.timer, &before);
+                self.forget_key(state, &record);
+                if record.check {
+                    self.unset(keys::half_key(record.topic_id, &record.message_id));
+                }
                 continue;
             }
             let entry = IndexEntry {

@@ -1,4 +1,4 @@
-//! Topics: made, changed, and deleted with everything that belongs to them.
+//! Topics: created, changed, deleted, restored, and purged with everything that belongs to them.
 
 use std::sync::Arc;
 
@@ -17,10 +17,13 @@ use super::retention::DELETED_SINGLY_MAX;
 use super::table;
 use crate::state::Queue;
 use crate::state::Splits;
+use crate::state::Topic;
 use crate::state::command::NewMessage;
 
 /// Cursors of groups that one command adds with new queues: limits how long one entry blocks others.
 const CURSORS_ADDED_MAX: usize = 500;
+/// Deleted topics that can be restored. One more purges the oldest, and first those that never had a message.
+const DELETED_TOPICS_MAX: usize = 1000;
 
 /// The queue for a message. The leader may have chosen one before a split that came first in the log.
 pub(super) fn queue_after_splits(topic: &wire::TopicRecord, message: &NewMessage) -> u32 {
@@ -163,17 +166,59 @@ impl Step<'_> {
         command: &wire::DeleteTopic,
     ) -> Outcome {
         let id = state.topic_ids.remove(&command.name).ok_or(Rejection::TopicNotFound)?;
-        let topic = state.topics.remove(&id).ok_or(Rejection::TopicNotFound)?;
-        let queues = || {
-            let lite = topic.lite.each_from(0).map(|(queue_id, lite)| (queue_id, &lite.queue));
-            (0..).zip(&topic.queues).chain(lite)
-        };
-        for (queue_id, queue) in (0..).zip(&topic.queues).filter(|(_, it)| it.min < it.max) {
-            state.oldest.remove(&(queue.first.enqueued_index, id, queue_id));
-            let expires_ms = queue.first.expires_ms(topic.record.retention_ms);
-            state.expiring.remove(&(expires_ms, id, queue_id));
-            state.overdue.remove(&(id, queue_id));
+        let topic = state.topics.get_mut(&id).ok_or(Rejection::TopicNotFound)?;
+        let is_restorable = topic.record.uid != 0 && topic.is_here();
+        if is_restorable {
+            Arc::make_mut(&mut topic.record).deleted_ms = self.time_ms.max(1);
+            self.batch.put(&keys::key(table::TOPIC, &[id]), &topic.record.encode_to_vec());
         }
+        state.hide_topic(id);
+        if !is_restorable {
+            self.purge_topic(state, id);
+        } else if state.deleted_topics.len() > DELETED_TOPICS_MAX {
+            let worth = |topic: &&Topic| {
+                let was_used = topic.lite.len() > 0 || topic.queues.iter().any(|it| it.max > 0);
+                (was_used, topic.record.deleted_ms)
+            };
+            let least = state.deleted_topics.values().min_by_key(worth).map(|it| it.record.id);
+            self.purge_topic(state, least.unwrap_or(id));
+        }
+        self.note_metadata(state);
+        Ok(CommandReply::Done)
+    }
+
+    /// Gives a deleted topic a name again, with what retention has kept of it.
+    pub(super) fn undelete_topic(
+        &mut self,
+        state: &mut State,
+        command: wire::UndeleteTopic,
+    ) -> Outcome {
+        let wire::UndeleteTopic { topic_id: id, name } = command;
+        if state.topic_ids.contains_key(&name) {
+            return Err(Rejection::Exists(format!("topic {name}")));
+        }
+        let mut topic = state.deleted_topics.remove(&id).ok_or(Rejection::TopicNotFound)?;
+        let record = Arc::make_mut(&mut topic.record);
+        record.was_renamed |= record.name != name;
+        record.name = name;
+        record.deleted_ms = 0;
+        let record = record.clone();
+        self.batch.put(&keys::key(table::TOPIC, &[id]), &record.encode_to_vec());
+        state.topic_ids.insert(record.name.clone(), id);
+        if record.compacted {
+            state.compacted.insert(id);
+        }
+        state.topics.insert(id, topic);
+        state.consumptions.show_of_topic(id);
+        self.trim_restored(state, id);
+        self.note_metadata(state);
+        Ok(CommandReply::Topic(record))
+    }
+
+    /// Removes a deleted topic for good, unless it was restored or purged meanwhile.
+    pub(super) fn purge_topic(&mut self, state: &mut State, id: u32) -> CommandReply {
+        let Some(topic) = state.deleted_topics.remove(&id) else { return CommandReply::Done };
+        let queues = || topic.queues_from(0);
         self.batch.delete(&keys::key(table::TOPIC, &[id]));
         // Timers stay: what they were for is missed when they fire.
         let prefix = |table| keys::key(table, &[id]);
@@ -194,7 +239,7 @@ impl Step<'_> {
         let lite = topic.lite.each_from(0);
         let lite = lite.map(|(queue_id, _)| keys::key(table::LITE, &[id, queue_id]));
         self.delete_all(&prefix(table::LITE), lite);
-        if state.compacted.remove(&id) {
+        if topic.record.compacted {
             self.delete_found(&prefix(table::NEWEST));
         }
         match topic.lite.len() {
@@ -202,7 +247,6 @@ impl Step<'_> {
             _ => state.deleted_parents.push((topic, 0)),
         }
         state.consumptions.delete_of_topic(id);
-        self.note_metadata(state);
-        Ok(CommandReply::Done)
+        CommandReply::Done
     }
 }

@@ -133,11 +133,19 @@ impl Step<'_> {
         fired: &mut Fired,
     ) {
         let (topic_id, transaction_id) = (record.topic_id, &record.message_id);
-        if !state.topics.contains_key(&topic_id) {
+        if state.kept_topic(topic_id).is_none() {
             // Gone with it, though not in the tables yet if this entry deleted it.
             return;
         }
         let Some(half) = self.half(topic_id, transaction_id) else { return };
+        if state.deleted_topics.contains_key(&topic_id) {
+            // No producer can decide now. The checks continue if the topic is restored.
+            let next_ms = self.time_ms + command.check_interval_ms.max(1);
+            let timer = self.set_check(state, topic_id, next_ms, &entry, transaction_id);
+            let half = wire::HalfRecord { timer: Some(timer), ..half };
+            self.set(keys::half_key(topic_id, transaction_id), half.encode_to_vec());
+            return;
+        }
         if half.checks >= command.check_max {
             let mut ended = wire::EndedRecord { ended_ms: self.time_ms, ..Default::default() };
             ended.set_how(How::GivenUp);

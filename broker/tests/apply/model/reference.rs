@@ -206,6 +206,9 @@ impl Model {
             }
             Command::SetOffsets(it) => self.reset((it.group_id, it.topic_id), &it.queues, false),
             Command::CommitOffsets(it) => self.reset((it.group_id, it.topic_id), &it.queues, true),
+            Command::UndeleteTopic(_) | Command::PurgeTopic(_) => {
+                unreachable!("its topics have no random id, so they are purged at once")
+            }
             Command::TrimQueues(_) => unreachable!("it does a part of a trim"),
             Command::Subscribe(command) => self.subscribe(command),
             Command::Unsubscribe(command) => Ok(self.unsubscribe(command)),
