@@ -268,3 +268,60 @@ fn a_group_that_joins_deletes_nothing_and_one_of_another_cluster_is_rejected() {
     assert!(!topics(&foreign).contains("orders"));
     assert!(!topics(&broker_groups.a).contains("foreign"));
 }
+
+#[test]
+fn no_acknowledged_message_is_lost_while_topics_are_deleted_and_groups_go_down() {
+    let mut broker_groups = BrokerGroups::start();
+    broker_groups.run_b();
+    let name_server = broker_groups.servers.nodes[0].client();
+    let brokers = [broker_groups.a.nodes[0].client(), broker_groups.b.nodes[0].client()];
+    let send_to_both = |name: &str| -> BTreeSet<String> {
+        let numbered = brokers.iter().enumerate();
+        numbered.map(|(at, broker)| send("orders", &format!("{name}-{at}"), broker)).collect()
+    };
+    broker_groups.a.ok("topic create orders");
+    broker_groups.a.ok("topic create chats --type lite");
+    broker_groups.a.ok("group create readers");
+    let mut first = send_to_both("first");
+    client("message send chats x --lite-topic session", &brokers[1]);
+
+    // A deletion by mistake is undone in both groups.
+    broker_groups.a.ok("topic delete orders");
+    assert!(!topics(&broker_groups.b).contains("orders"));
+    broker_groups.b.ok("topic undelete orders");
+    first.extend(send_to_both("restored"));
+    assert_eq!(bodies(&broker_groups.a, "orders"), first);
+
+    // One group misses that the topic is deleted, created again, and restored under another name.
+    broker_groups.b.nodes[0].kill();
+    broker_groups.a.ok("topic delete orders");
+    broker_groups.a.ok("topic create orders");
+    let refused = broker_groups.a.cli("topic undelete orders");
+    assert!(refused.err().contains("--as NAME"), "{}", refused.err());
+    broker_groups.a.ok("topic undelete orders --as archive");
+    broker_groups.b.run(0);
+    let mut second = send_to_both("second");
+
+    // The other group crashes, too.
+    broker_groups.a.nodes[0].kill();
+    second.insert(send("orders", "alone", &brokers[1]));
+    broker_groups.a.run(0);
+    second.extend(send_to_both("third"));
+
+    // A group that is drained is not empty before everything in it is consumed.
+    let left = || -> Value {
+        wait_for("the group is being drained", || {
+            let output = broker_groups.a.cli("cluster drain-group b --no-wait");
+            serde_json::from_slice(&output.stdout).ok()
+        })
+    };
+    assert_eq!(left()["unconsumed_count"], 6);
+    for (topic, sent) in [("archive", first), ("orders", second)] {
+        let receive =
+            format!("message receive {topic} --group readers --wait 30s --count {}", sent.len());
+        assert_eq!(names(&Value::Array(client(&receive, &name_server)), "body"), sent);
+    }
+    assert_eq!(left()["unconsumed_count"], 1, "the message of the lite topic");
+    client("message receive chats --group readers --lite-topic session", &brokers[1]);
+    assert_eq!(left()["unconsumed_count"], 0);
+}
