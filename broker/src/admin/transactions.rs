@@ -47,6 +47,10 @@ fn oldest(node: &Node, topic_id: Option<u32>, count: usize) -> (Oldest, u64) {
     let mut total_count = 0;
     let mut oldest = Oldest::new();
     state::halves(node.raft.store(), topic_id, |topic_id, transaction_id, half| {
+        // A deleted topic keeps its half messages, in case it is restored.
+        if !node.state.read().topics.contains_key(&topic_id) {
+            return true;
+        }
         total_count += 1;
         oldest.insert((half.stored_ms, topic_id, transaction_id.to_vec()), half);
         if oldest.len() > count {

@@ -6,8 +6,8 @@
 //! Topics are sent only when a name server asks for them: a heartbeat costs the same however many there are. When one changes,
 //! all are sent: where there are many, several changes go out together.
 //!
-//! A new group first takes over the id of the cluster and what its other groups have: clients that are sent to it find their topics and
-//! consumer groups there. Every other leader waits for its sync for a bounded time (`definitions`).
+//! A new group first takes over the id of the cluster and what its other groups have: clients that are sent to it find their
+//! topics and consumer groups there. Every other leader waits for its sync for a bounded time (`definitions`).
 
 use std::time::Duration;
 
