@@ -508,6 +508,7 @@ fn describe_metrics() {
         "raftmq_log_damaged_segments_total",
         "raftmq_log_lost_total",
         "raftmq_requests_without_leader_total",
+        "raftmq_state_rebuilds_total",
         "raftmq_unreadable_messages_total",
     ] {
         metrics::counter!(rare).increment(0);

@@ -87,7 +87,8 @@ async fn ready(State(sources): State<Sources>) -> (StatusCode, String) {
 
 async fn started(State(sources): State<Sources>) -> (StatusCode, String) {
     let status = sources.node.raft.status();
-    if status.term > 0 && status.membership != "none" {
+    let is_copying = status.membership == "learner" && status.is_fetching;
+    if status.term > 0 && status.membership != "none" && !is_copying {
         (StatusCode::OK, format!("a {} of the broker group", status.membership))
     } else {
         let text = format!("not a member of the broker group yet: {}", status.trouble);

@@ -58,5 +58,6 @@ pub use end::end_process;
 pub use end::flush_log_at_end;
 pub use raftmq_env::DamagedTables;
 pub use raftmq_raft_store::RaftEnd;
+pub use state::Applier;
 pub use state::command;
 pub use state::rules::may_send;

@@ -3,9 +3,10 @@
 //! The same parts as in [`crate::Broker`], put together by the same function, over
 //! simulated disks and links. Clients call the messaging service directly.
 //!
-//! Not here: operators' calls, TLS, metrics, name servers.
+//! Not here: most admin requests, TLS, metrics, name servers.
 
 use std::convert::Infallible;
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -16,7 +17,6 @@ use raftmq_env::net;
 use raftmq_env::task;
 use raftmq_proto::Codec;
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::raftmq::MessageType;
 use raftmq_proto::v2;
 use raftmq_proto::v2::messaging_service_server::MessagingService as Messaging;
 use raftmq_raft_store::RaftGroup;
@@ -30,7 +30,9 @@ use tonic::Status;
 use tonic::Streaming;
 use tonic::codec::Codec as _;
 
+use crate::admin::losses;
 use crate::background::retention;
+use crate::background::tiering;
 use crate::background::timers;
 use crate::background::upkeep;
 use crate::broker;
@@ -159,6 +161,7 @@ impl SimulatedBroker {
             .map_err(raftmq_raft_store::StartError::from)?;
         task::spawn(upkeep::run(node.clone(), stop.clone()));
         task::spawn(retention::run(node.clone(), stop.clone()));
+        task::spawn(tiering::run(node.clone(), stop.clone()));
         task::spawn(timers::run(node.clone(), stop));
         let service = MessagingService::new(Service::new(node.clone()));
         Ok(Self { node, service, raft })
@@ -179,17 +182,18 @@ impl SimulatedBroker {
         self.node.leading_term()
     }
 
-    /// Makes a topic for several types of messages, if this node leads.
-    pub async fn create_topic(&self, name: &str, queue_count: u32) -> Outcome {
-        let types =
-            [MessageType::Normal, MessageType::Fifo, MessageType::Delay, MessageType::Transaction];
-        let command = Command::CreateTopic(wire::CreateTopic {
-            name: name.to_owned(),
-            queue_count,
-            message_types: types.map(i32::from).to_vec(),
-            ..Default::default()
-        });
-        self.node.proposer.propose(&command).await
+    /// Creates a topic, if this node leads.
+    pub async fn create_topic(&self, topic: wire::CreateTopic) -> Outcome {
+        self.node.proposer.propose(&Command::CreateTopic(topic)).await
+    }
+
+    /// Accepts the loss of these log entries, as `raftmq cluster accept-loss` does.
+    ///
+    /// # Errors
+    /// This node does not lead, or does not list them as unavailable.
+    pub async fn accept_loss(&self, entries: Range<u64>) -> Result<(), Status> {
+        let ranges = vec![wire::IndexRange { first_index: entries.start, next_index: entries.end }];
+        losses::accept(&self.node, wire::AcceptLossRequest { ranges }).await.map(drop)
     }
 
     /// Makes a consumer group, if this node leads. With `fifo` it gets the messages of a message group in order.
@@ -219,7 +223,7 @@ impl SimulatedBroker {
         let store = self.node.raft.store();
         let mut contents = Vec::new();
         for topic in topics {
-            for (queue_id, queue) in (0..).zip(&topic.queues) {
+            for (queue_id, queue) in topic.queues_from(0) {
                 let visit = |offset, entry: state::IndexEntry| {
                     let (message_id, body) = match self.node.read(&entry) {
                         Ok(message) => (message.message_id.clone(), Ok(message.body.to_vec())),

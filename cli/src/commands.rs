@@ -18,6 +18,7 @@ pub mod migrate;
 pub mod mirror;
 pub mod namesrv;
 pub mod policy;
+mod recovery;
 pub mod topic;
 pub mod transaction;
 pub mod user;

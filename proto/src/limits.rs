@@ -119,6 +119,7 @@ const BYTES: &[(&str, usize, Code)] = &[
     ("actions", 16, Code::BadRequest),
     ("source_ips", 64, Code::BadRequest),
     ("name", RESERVED_TOPIC_LEN_MAX, Code::BadRequest),
+    ("deleted_name", RESERVED_TOPIC_LEN_MAX, Code::BadRequest),
     ("key", PROPERTY_BYTES_MAX, Code::BadRequest),
     ("value", LABEL_BYTES_MAX, Code::BadRequest),
     ("peer_address", LABEL_BYTES_MAX, Code::BadRequest),
@@ -159,6 +160,7 @@ const ENTRIES: &[(&str, usize, Code)] = &[
     ("actions", 16, Code::BadRequest),
     ("source_ips", 64, Code::BadRequest),
     ("receipt_handles", 1024, Code::BadRequest),
+    ("ranges", 1024, Code::BadRequest),
     ("properties", USER_PROPERTIES_MAX, Code::MessagePropertiesTooLarge),
 ];
 

@@ -32,6 +32,12 @@ pub trait Apply: Send + Sync + 'static {
     /// was installed.
     fn load(&mut self, store: &StateStore);
 
+    /// Returns the leader's time in the entry with this `body`, in milliseconds since 1970. The
+    /// manifest dates a segment by its last entry.
+    fn time_ms(&self, _body: &Bytes) -> u64 {
+        0
+    }
+
     /// Several entries were applied. Called once for all that came together.
     fn applied(&mut self) {}
 }

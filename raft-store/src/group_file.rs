@@ -1,16 +1,14 @@
 //! The file `GROUP` among the files of the tables, live or in a snapshot: the id of the group whose entries made them.
 //!
 //! It keeps a node from using tables that a wrong mount or copy has brought. A snapshot lists it as one of its files, so
-//! it goes to other nodes and into backups. It is no key in the tables, since a new group must change it in snapshots,
-//! which nobody opens to write. Tables without it fit every group.
+//! it goes to other nodes and into backups. It is no key in the tables, so that it can be read without opening them.
+//! Tables without it fit every group.
 
 use std::io;
 use std::path::Path;
 use std::path::PathBuf;
 
 use raftmq_env::fs;
-use raftmq_env::fs::FileExt;
-use raftmq_env::fs::OpenOptions;
 
 use crate::files;
 
@@ -55,17 +53,6 @@ pub(crate) fn add(directory: &Path, group_id: u64) {
     }
 }
 
-/// Gives tables that have an id the one of a new group. Can be repeated.
-pub(crate) fn claim(tables: &Path, group_id: u64) -> io::Result<()> {
-    if read(tables) == 0 {
-        return Ok(());
-    }
-    // In place: a snapshot must not lack the file at any time.
-    let file = OpenOptions::new().write(true).open(tables.join(NAME))?;
-    file.write_all_at(text(group_id).as_bytes(), 0)?;
-    file.sync_all()
-}
-
 /// The directories of the live tables in `directory`; none if it cannot be read.
 pub(crate) fn live_tables(directory: &Path) -> Vec<PathBuf> {
     crate::state::directories(directory).unwrap_or_default()
@@ -76,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tables_keep_their_id_until_a_new_group_claims_them() {
+    fn tables_keep_their_id_until_a_recovery_replaces_it() {
         let directory = tempfile::tempdir().unwrap();
         let tables = directory.path().join("1");
         fs::create_dir_all(&tables).unwrap();
@@ -86,7 +73,7 @@ mod tests {
         add(directory.path(), 7);
         add(directory.path(), 8);
         assert_eq!(fitting(), [true, false]);
-        claim(&tables, 8).unwrap();
+        write(&tables, 8).unwrap();
         assert_eq!(fitting(), [false, true]);
     }
 }

@@ -8,8 +8,12 @@
 //!                         state_machine --> Apply (the broker) --> state (RocksDB)
 //! ```
 //!
+//! The replicated `manifest` says where each sealed segment is. `segments` obtains entries from the
+//! disk, the object store or a peer, and makes the disk match the manifest. `offline` makes a new
+//! group from the data of a stopped one.
+//!
 //! Positions, each of which never passes the next:
-//! `message_first <= raft_first <= applied + 1 <= committed + 1 <= last + 1`. What is committed is on
+//! `raft_first <= applied + 1 <= committed + 1 <= last + 1`. What is committed is on
 //! the disks of a majority, though not necessarily on this node's.
 //!
 //! Not here: topics, queues, messages. openraft is named here and in `env` only.
@@ -21,11 +25,12 @@ mod files;
 mod group;
 mod group_file;
 pub mod log_store;
+pub mod manifest;
 mod network;
 pub mod objects;
 pub mod offline;
 mod recent;
-mod repair;
+mod segments;
 pub mod snapshot;
 mod start_clock;
 pub mod state;
@@ -44,7 +49,6 @@ pub use group::RaftGroup;
 pub use group::RaftHandle;
 pub use group::RecordPlace;
 pub use group::StartError;
-pub use group::WrittenObject;
 pub use start_clock::ahead_ms;
 pub use types::Body;
 pub use types::Node;

@@ -6,6 +6,9 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::Bound;
 use std::ops::RangeBounds;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,7 +22,9 @@ use openraft::storage::IOFlushed;
 use openraft::storage::RaftLogStorage;
 
 use crate::commit_log::CommitLog;
-use crate::repair::Repairer;
+use crate::segments::Segments;
+use crate::segments::Sources;
+use crate::segments::Unavailable;
 use crate::snapshot::Incoming;
 use crate::types;
 use crate::types::Body;
@@ -34,56 +39,76 @@ const REPLICATION_BYTES_MAX: usize = 1 << 20;
 /// many.
 const APPLY_BYTES_MAX: usize = 4 << 20;
 
-/// Pause after a new node could not get an entry that is damaged.
-const DAMAGED_PAUSE: Duration = Duration::from_secs(1);
+/// The pause after an entry could not be obtained.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The commit log as Raft's log storage.
 #[derive(Clone)]
 pub struct LogStore {
     log: CommitLog,
     incoming: Option<Incoming>,
-    repairer: Option<Repairer>,
+    segments: Option<Arc<Segments>>,
+    /// The index of an entry that could not be read for a follower. Its connection takes it from here.
+    pub(crate) unsent: Arc<AtomicU64>,
 }
 
 impl LogStore {
-    /// Raft on `log`; the entries that come with a snapshot are in `incoming`. Without it, the log forgets its
-    /// entries when a snapshot is installed.
+    /// Adapts `log`. `incoming` tells which entries stay when a snapshot is installed; without it, none does.
     pub fn new(log: CommitLog, incoming: Option<Incoming>) -> Self {
-        Self { log, incoming, repairer: None }
+        Self { log, incoming, segments: None, unsent: Arc::new(u64::MAX.into()) }
     }
 
-    /// Waits for the repair of damaged entries instead of failing.
-    pub(crate) fn repaired_by(self, repairer: Repairer) -> Self {
-        Self { repairer: Some(repairer), ..self }
+    /// Obtains the entries that the local files lack from `segments`.
+    pub(crate) fn backed_by(self, segments: Arc<Segments>) -> Self {
+        Self { segments: Some(segments), ..self }
     }
 
-    async fn entries(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
-        let raft_first = self.log.raft_first();
-        let frames = loop {
-            match self.log.fetch_range(start.max(raft_first), end, bytes_max).await {
-                Ok(frames) => break frames,
-                Err(error) => match &self.repairer {
-                    Some(repairer) => repairer.repair(error).await?,
-                    None => return Err(error.into()),
-                },
+    /// Makes one attempt to read entries. It returns none if `start` was purged or truncated.
+    async fn try_entries(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
+        let frames = match &self.segments {
+            _ if start < self.log.raft_first() => Vec::new(),
+            Some(segments) => segments
+                .obtain(start..end, bytes_max, Sources::All)
+                .await
+                .map_err(io::Error::other)?,
+            // The log of openraft's conformance suite does not begin at index 0.
+            None => {
+                self.log.fetch_range(start.max(self.log.message_first()), end, bytes_max).await?
             }
         };
         frames.into_iter().map(types::frame_entry).collect()
     }
 
-    /// Whether Raft can learn the terms of its entries, as it has to when it starts.
+    /// Reads entries, and waits for a source of those that are unavailable. Raft must not skip one.
+    async fn entries(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        loop {
+            match self.try_entries(start, end, APPLY_BYTES_MAX).await {
+                Err(error) if self.log.can_rejoin() && is_transient(&error) => {
+                    tracing::error!(index = start, %error, "waiting for a node that has this log entry");
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                entries => return entries,
+            }
+        }
+    }
+
+    /// Returns whether Raft can learn the terms of its entries, as it must when it starts.
     pub(crate) async fn has_terms(&mut self) -> bool {
         let first = self.log.raft_first();
         let Some(last) = self.log.last().filter(|last| last.index >= first) else { return true };
         let found = self.try_get_log_entries(first..=first).await.unwrap_or_default();
-        let Some(first) = found.first().map(|entry| entry.log_id) else { return false };
+        let Some(first) = found.first().map(|entry| entry.log_id).filter(|id| id.index == first)
+        else {
+            return false;
+        };
         self.get_key_log_ids(first..=types::from_position(last)).await.is_ok()
     }
 }
 
-/// Whether an entry is damaged and cannot be repaired: this node is alone in its group.
-fn is_damage(error: &io::Error) -> bool {
-    error.kind() == io::ErrorKind::InvalidData
+/// Returns whether a later attempt may obtain the entry.
+fn is_transient(error: &io::Error) -> bool {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    matches!(cause, Some(Unavailable::Missing { .. } | Unavailable::Unreachable(_)))
 }
 
 /// First index of `range`, and index after its last.
@@ -117,18 +142,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let (start, end) = bounds(&range);
         let next = self.log.next_index();
         let mut entries: Vec<Entry> = Vec::new();
-        let mut from = start;
+        let mut from = start.max(self.log.raft_first());
         while from < end.min(next) {
             // Raft must get all of them. It asks at its start only, for at most 64 at a time.
-            let more = match self.entries(from, end.min(next), APPLY_BYTES_MAX).await {
-                // For a single entry it asks only to learn the term. A damaged message must not stop the start.
-                Err(error) if is_damage(&error) && end == start + 1 => {
-                    let position = self.log.position_of_damaged(start).await.ok_or(error)?;
-                    let log_id = types::from_position(position);
-                    vec![Entry { log_id, payload: EntryPayload::Blank }]
-                }
-                more => more?,
-            };
+            let more = self.entries(from, end.min(next)).await?;
             let Some(last) = more.last() else { break };
             from = last.log_id.index + 1;
             entries.extend(more.into_iter().map(without_commands));
@@ -149,7 +166,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
                 if next >= end {
                     return Ok(None);
                 }
-                let entries = store.entries(next, end, APPLY_BYTES_MAX).await?;
+                let entries = store.entries(next, end).await?;
                 let Some(last) = entries.last() else {
                     let end = store.log.next_index();
                     let lacks = || io::Error::other(format!("the log does not hold entry {next}"));
@@ -162,14 +179,12 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        match self.entries(start, end, REPLICATION_BYTES_MAX).await {
-            // The leader would end because of a node that is being added. Without entries, Raft sends a heartbeat.
-            Err(error) if is_damage(&error) => {
-                tracing::error!(
-                    %error,
-                    "a new node cannot get this entry, and no other node has it: remove the new node and add it again"
-                );
-                tokio::time::sleep(DAMAGED_PAUSE).await;
+        match self.try_entries(start, end, REPLICATION_BYTES_MAX).await {
+            // An error would stop the leader because of one follower. Without entries, Raft sends a heartbeat.
+            Err(error) => {
+                tracing::error!(index = start, %error, "a follower needs a log entry that is unavailable");
+                tokio::time::sleep(RETRY_PAUSE).await;
+                self.unsent.store(start, Ordering::Relaxed);
                 Ok(Vec::new())
             }
             entries => entries,
@@ -222,12 +237,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         let position = types::position(&log_id);
-        let Some(incoming) = &self.incoming else {
-            return self.log.restart_after(position, 0..0, None).await;
-        };
-        // This is how an installed snapshot shows here: the entries that came with it become the log.
-        match incoming.arrived()?.filter(|arrived| arrived.ends_at(position)) {
-            Some(arrived) => arrived.install_log(&self.log, position).await,
+        let Some(incoming) = &self.incoming else { return self.log.reset_after(position, 0).await };
+        // Raft also purges after it has installed a snapshot, whose last entry this log may lack.
+        match incoming.arrived()?.filter(|arrived| arrived.files.last() == Some(position)) {
+            Some(arrived) => self.log.reset_after(position, arrived.keep_before).await,
             None => self.log.purge(position).await,
         }
     }
@@ -272,8 +285,6 @@ mod tests {
         std::fs::write(&path, bytes).unwrap();
 
         let mut store = LogStore::new(log, None);
-        let found = store.try_get_log_entries(1..=1).await.unwrap();
-        assert_eq!(found[0].log_id, types::log_id(1, 1));
         assert!(store.try_get_log_entries(0..3).await.is_err(), "it may have to be applied");
         assert!(store.limited_get_log_entries(1, 3).await.unwrap().is_empty());
         assert!(store.has_terms().await);

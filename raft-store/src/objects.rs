@@ -227,42 +227,40 @@ impl Objects {
         }
     }
 
-    /// Names of the files in `folder`, without it, that are wanted. There may be millions of others.
-    pub(crate) async fn find(
-        &self,
-        folder: &str,
-        is_wanted: &(dyn Fn(&str) -> bool + Sync),
-    ) -> io::Result<Vec<String>> {
+    /// Lists the objects of tiered storage that a group wrote, in order. Their sizes are 0.
+    pub(crate) async fn list(&self, group_id: u64) -> io::Result<Vec<wire::StoredObject>> {
+        let parse = |name: &str| {
+            let (first, next) = name.split_once('-')?;
+            let (first_index, next_index) = (first.parse().ok()?, next.parse().ok()?);
+            Some(wire::StoredObject { group_id, first_index, next_index, bytes: 0 })
+        };
+        let (folder, mut found) = (folder_of(group_id), Vec::new());
         match &self.kind {
             Kind::Directory(root) => {
-                let mut names = names_in(&root.join(folder))?;
-                names.retain(|name| is_wanted(name));
-                Ok(names)
+                found.extend(names_in(&root.join(folder))?.iter().filter_map(|name| parse(name)));
             }
             #[cfg(feature = "object-store")]
             Kind::Bucket(store, root) => {
-                let mut listed = store.list(Some(&join(root, folder)));
-                let mut names = Vec::new();
+                let mut listed = store.list(Some(&join(root, &folder)));
                 while let Some(object) = listed.try_next().await? {
                     let name = object.location.filename().unwrap_or_default();
                     self.note_moved(name.len());
-                    if is_wanted(name) {
-                        names.push(name.to_owned());
-                    }
+                    found.extend(parse(name));
                 }
-                Ok(names)
             }
         }
+        found.sort_by_key(|object| (object.first_index, object.next_index));
+        Ok(found)
     }
 }
 
-/// The name of the object with old entries of a log. Entries of one group with these indexes are always the same.
-pub fn name_of(segment: &wire::RemoteSegment) -> String {
-    let wire::RemoteSegment { group_id, first_index, next_index, .. } = segment;
+/// Returns the name of an object of tiered storage: the id of its group, and its range of entries.
+pub fn name_of(object: &wire::StoredObject) -> String {
+    let wire::StoredObject { group_id, first_index, next_index, .. } = object;
     format!("{}/{first_index:020}-{next_index:020}", folder_of(*group_id))
 }
 
-pub(crate) fn folder_of(group_id: u64) -> String {
+fn folder_of(group_id: u64) -> String {
     format!("{group_id:016x}")
 }
 

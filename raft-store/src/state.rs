@@ -8,6 +8,7 @@
 //! Table 0 is this module's own; all others are the broker's.
 
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
@@ -22,6 +23,9 @@ use crate::commit_log::LogPosition;
 use crate::files::is_full;
 use crate::files::remove_if_there;
 use crate::files::with_room;
+use crate::manifest;
+use crate::manifest::Change;
+use crate::manifest::Manifest;
 use crate::types;
 use crate::types::StoredMembership;
 use raftmq_env::Tables;
@@ -32,8 +36,6 @@ use raftmq_env::sync::RwLockReadGuard;
 
 const APPLIED_KEY: &[u8] = &[0, 0];
 const MEMBERSHIP_KEY: &[u8] = &[0, 1];
-/// What the keys of remote segments begin with; the first log index follows.
-const REMOTE_PREFIX: &[u8] = &[0, 2];
 /// Entries, and bytes of them, after which the tables are flushed, full or not. A start reads every entry
 /// after the last flush, for Raft and to apply it, and what they change fills no memtable for a long time.
 const UNFLUSHED_ENTRIES_MAX: u64 = 4096;
@@ -48,12 +50,28 @@ pub struct Applied {
     pub position: Option<LogPosition>,
     /// Hash of every change up to it.
     pub state_hash: u64,
+    /// The applied entries that no segment of the manifest has yet.
+    pub open_segment: OpenSegment,
+}
+
+/// The applied entries that follow the last sealed segment.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct OpenSegment {
+    /// The index of the first of them.
+    pub first_index: u64,
+    /// The size of their frames.
+    pub bytes: u64,
 }
 
 impl Applied {
     /// Index of the last applied entry; 0 without one.
     pub(crate) fn index(&self) -> u64 {
         self.position.map_or(0, |position| position.index)
+    }
+
+    /// Returns the index of the entry that must be applied next.
+    pub fn next_index(&self) -> u64 {
+        self.position.map_or(0, |position| position.index + 1)
     }
 }
 
@@ -72,6 +90,8 @@ pub struct StateStore {
 pub struct Batch {
     writes: Writes,
     state_hash: u64,
+    pub(crate) open_segment: OpenSegment,
+    pub(crate) manifest_changes: Vec<Change>,
 }
 
 impl Batch {
@@ -110,14 +130,26 @@ impl Batch {
         self.writes.delete_range(from, to);
     }
 
-    /// Notes that the entries of `segment` are in the object store.
-    pub fn put_remote(&mut self, segment: &wire::RemoteSegment) {
-        self.put(&remote_key(segment.first_index), &segment.encode_to_vec());
+    /// Changes the state of segments in the manifest.
+    pub fn update_manifest(&mut self, update: wire::UpdateManifest) {
+        self.manifest_changes.push(Change::Update(update));
     }
 
-    /// Forgets the remote segments that begin before this log index.
-    pub fn forget_remote(&mut self, before: u64) {
-        self.delete_range(&remote_key(0), &remote_key(before));
+    /// Records in the manifest that these entries are lost. The caller removes what points into them.
+    pub fn lose_entries(&mut self, entries: Range<u64>) {
+        self.manifest_changes.push(Change::Lose(entries));
+    }
+
+    /// Adds an entry whose frame has `bytes` to the open segment. With a time, the entry seals it.
+    pub(crate) fn add_entry(&mut self, index: u64, bytes: u64, seals_at_ms: Option<u64>) {
+        self.open_segment.bytes += bytes;
+        let Some(time_ms) = seals_at_ms else { return };
+        let next = OpenSegment { first_index: index + 1, bytes: 0 };
+        let OpenSegment { first_index, bytes } = std::mem::replace(&mut self.open_segment, next);
+        let next_index = index + 1;
+        let sealed =
+            wire::SegmentRecord { first_index, next_index, bytes, time_ms, ..Default::default() };
+        self.manifest_changes.push(Change::Put(sealed));
     }
 
     fn note(&mut self, operation: u64, key: &[u8], value: &[u8]) {
@@ -194,29 +226,9 @@ impl StateStore {
         open(&self.tables()).last(from, to)
     }
 
-    /// Index after the last entry that lies in the object store; 0 without one.
-    pub fn remote_end(&self) -> u64 {
-        self.last_remote(u64::MAX).map_or(0, |segment| segment.next_index)
-    }
-
-    /// The remote segment that holds the entry at `index`.
-    pub(crate) fn remote_segment(&self, index: u64) -> Option<wire::RemoteSegment> {
-        self.last_remote(index.checked_add(1)?).filter(|segment| index < segment.next_index)
-    }
-
-    /// The last remote segment that begins before `index`.
-    fn last_remote(&self, index: u64) -> Option<wire::RemoteSegment> {
-        self.last(&remote_key(0), &remote_key(index)).map(|(_, value)| decode_remote(&value))
-    }
-
-    /// Calls `visit` with each remote segment that begins at `first_index` or later, until it says `false`.
-    pub fn remote_segments(
-        &self,
-        first_index: u64,
-        mut visit: impl FnMut(wire::RemoteSegment) -> bool,
-    ) {
-        let visit = |_: &[u8], value: &[u8]| visit(decode_remote(value));
-        self.scan(&remote_key(first_index), &remote_key(u64::MAX), visit);
+    /// Returns the segment manifest.
+    pub fn manifest(&self) -> Manifest<'_> {
+        Manifest(self)
     }
 
     /// How far the tables are.
@@ -231,7 +243,7 @@ impl StateStore {
 
     /// An empty batch that continues the state hash.
     pub fn batch(&self, state_hash: u64) -> Batch {
-        Batch { writes: Writes::default(), state_hash }
+        Batch { state_hash, ..Batch::default() }
     }
 
     /// Writes `batch`, after which the tables stand at `position`.
@@ -249,18 +261,24 @@ impl StateStore {
         position: LogPosition,
         membership: Option<&StoredMembership>,
     ) -> io::Result<Applied> {
-        let state_hash = batch.state_hash;
-        let mut applied = Vec::with_capacity(24);
-        applied.extend_from_slice(&position.term.to_be_bytes());
-        applied.extend_from_slice(&position.index.to_be_bytes());
-        applied.extend_from_slice(&state_hash.to_be_bytes());
+        let changes = std::mem::take(&mut batch.manifest_changes);
+        manifest::write(self.manifest(), changes, &mut batch);
+        let Batch { state_hash, open_segment, .. } = batch;
+        let numbers = [
+            position.term,
+            position.index,
+            state_hash,
+            open_segment.first_index,
+            open_segment.bytes,
+        ];
+        let applied = numbers.map(u64::to_be_bytes).concat();
         batch.writes.put(APPLIED_KEY, &applied);
         if let Some(membership) = membership {
             let bytes = types::stored_membership_to_wire(membership).encode_to_vec();
             batch.writes.put(MEMBERSHIP_KEY, &bytes);
         }
         with_room(&self.waits_for_room, || open(&self.tables()).write(&batch.writes))?;
-        Ok(Applied { position: Some(position), state_hash })
+        Ok(Applied { position: Some(position), state_hash, open_segment })
     }
 
     /// Whether the tables take changes: after a flush failed on a full disk, [`Self::write`] waits.
@@ -295,11 +313,6 @@ impl StateStore {
         open(&self.tables()).flush()
     }
 
-    /// Ends the process, whose next start makes the tables again.
-    pub(crate) fn give_up(&self, why: &str) -> ! {
-        open(&self.tables()).give_up(why)
-    }
-
     /// Closes the tables. Nothing may be read afterwards.
     pub(crate) fn close(&self) {
         drop(self.tables.write().take());
@@ -322,6 +335,7 @@ fn decode_applied(value: Option<Vec<u8>>) -> Applied {
     Applied {
         position: Some(LogPosition { term: number(0), index: number(8) }),
         state_hash: number(16),
+        open_segment: OpenSegment { first_index: number(24), bytes: number(32) },
     }
 }
 
@@ -329,27 +343,6 @@ fn decode_membership(value: Option<Vec<u8>>) -> io::Result<StoredMembership> {
     let Some(bytes) = value else { return Ok(StoredMembership::default()) };
     let stored = wire::StoredMembership::decode(&bytes[..]).map_err(io::Error::other)?;
     types::stored_membership_from_wire(stored)
-}
-
-/// All remote segments in the tables in `directory`, which nobody has open.
-pub(crate) fn remote_segments_in(directory: &Path) -> io::Result<Vec<wire::RemoteSegment>> {
-    let mut segments = Vec::new();
-    Tables::open(directory)?.scan(&remote_key(0), &remote_key(u64::MAX), |_, value| {
-        segments.push(decode_remote(value));
-        true
-    });
-    Ok(segments)
-}
-
-fn remote_key(first_index: u64) -> Vec<u8> {
-    [REMOTE_PREFIX, &first_index.to_be_bytes()[..]].concat()
-}
-
-fn decode_remote(value: &[u8]) -> wire::RemoteSegment {
-    match wire::RemoteSegment::decode(value) {
-        Ok(segment) => segment,
-        Err(error) => panic!("a record of the state tables does not decode: {error}"),
-    }
 }
 
 fn open<'a>(tables: &'a RwLockReadGuard<'_, Option<Tables>>) -> &'a Tables {

@@ -7,6 +7,7 @@
 //!
 //! Not here: what commands mean (`broker`), moving snapshots between nodes (`snapshot`).
 
+use std::collections::VecDeque;
 use std::io;
 use std::path::Path;
 use std::path::PathBuf;
@@ -25,6 +26,7 @@ use openraft::storage::RaftStateMachine;
 use crate::apply::Apply;
 use crate::commit_log::CommitLog;
 use crate::commit_log::LogPosition;
+use crate::commit_log::format::FRAME_HEADER_BYTES;
 use crate::feature_level;
 use crate::files;
 use crate::group_file;
@@ -45,19 +47,23 @@ use crate::types::NodeId;
 use crate::types::Reply;
 use crate::types::StoredMembership;
 use crate::types::TypeConfig;
-use raftmq_env::sync::Mutex;
 use raftmq_env::sync::RwLock;
 use raftmq_env::time::Instant;
 
 /// Entries applied before those who wait are woken.
 const APPLY_ENTRIES_MAX: usize = 64;
 
+/// The number of recent state hashes that a node keeps, to compare them with those of its peers.
+const HASHES_MAX: usize = 1 << 16;
+
 /// State shared with its readers.
 pub struct Shared {
     /// The tables.
     pub store: Arc<StateStore>,
     pub(crate) recent: RecentEntries,
-    applied: RwLock<Applied>,
+    /// The applied position, and the state hashes of consecutive entries that end there.
+    applied: RwLock<(Applied, VecDeque<u64>)>,
+    directory: PathBuf,
 }
 
 impl Shared {
@@ -67,34 +73,133 @@ impl Shared {
     /// The tables cannot be opened.
     pub fn open(directory: &Path) -> io::Result<Self> {
         let store = Arc::new(StateStore::open(directory)?);
-        let applied = RwLock::new(store.applied());
-        Ok(Self { store, recent: RecentEntries::default(), applied })
+        let (recent, applied, directory) =
+            (RecentEntries::default(), RwLock::default(), directory.to_owned());
+        let shared = Self { store, recent, applied, directory };
+        shared.reload();
+        Ok(shared)
     }
 
-    fn write(
+    fn reload(&self) {
+        let applied = self.store.applied();
+        *self.applied.write() = (applied, VecDeque::from([applied.state_hash]));
+    }
+
+    /// Replaces the tables with a copy of those in `snapshot`.
+    pub(crate) fn restore(
+        &self,
+        snapshots: &SnapshotDirectory,
+        snapshot: &SnapshotFiles,
+    ) -> io::Result<()> {
+        self.store.replace(&self.directory, &snapshots.prepare_tables(snapshot)?)?;
+        self.reload();
+        Ok(())
+    }
+
+    /// Returns an empty batch for the next entry.
+    pub(crate) fn batch(&self) -> Batch {
+        let applied = self.applied();
+        let mut batch = self.store.batch(applied.state_hash);
+        batch.open_segment = applied.open_segment;
+        batch
+    }
+
+    pub(crate) fn write(
         &self,
         batch: Batch,
         position: LogPosition,
         membership: Option<&StoredMembership>,
     ) -> io::Result<()> {
-        let applied = self.store.write_with(batch, position, membership)?;
-        *self.applied.write() = applied;
+        let now = self.store.write_with(batch, position, membership)?;
+        let (applied, hashes) = &mut *self.applied.write();
+        if hashes.len() == HASHES_MAX {
+            hashes.pop_front();
+        }
+        hashes.push_back(now.state_hash);
+        *applied = now;
         Ok(())
     }
 
     /// How far this replica is.
     pub fn applied(&self) -> Applied {
-        *self.applied.read()
+        self.applied.read().0
+    }
+
+    /// Returns the state hash after the entry at `index`, if that is among the recently applied ones.
+    pub(crate) fn state_hash_at(&self, index: u64) -> Option<u64> {
+        let (applied, hashes) = &*self.applied.read();
+        let age = usize::try_from(applied.position?.index.checked_sub(index)?).ok()?;
+        hashes.iter().nth_back(age).copied()
+    }
+}
+
+/// Applies entries to the tables. Raft, a rebuild and an offline recovery all use it.
+pub(crate) struct Replica<M: ?Sized = dyn Apply> {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) machine: Box<M>,
+    membership: StoredMembership,
+}
+
+impl<M: Apply + ?Sized> Replica<M> {
+    /// Loads `machine` from the tables of `shared`.
+    pub(crate) fn new(shared: Arc<Shared>, mut machine: Box<M>) -> io::Result<Self> {
+        machine.load(&shared.store);
+        Ok(Self { membership: shared.store.membership()?, shared, machine })
+    }
+
+    /// Makes `snapshot` the current one, and replaces the state with it. It can take long.
+    pub(crate) fn install(
+        &mut self,
+        snapshots: &SnapshotDirectory,
+        snapshot: &SnapshotFiles,
+    ) -> io::Result<()> {
+        let shared = &self.shared;
+        files::with_room(&shared.store.waits_for_room, || {
+            shared.restore(snapshots, &snapshots.store_as_current(snapshot)?)
+        })?;
+        self.machine.load(&shared.store);
+        self.membership = shared.store.membership()?;
+        Ok(())
+    }
+
+    /// Applies the entry that follows the last applied one.
+    pub(crate) fn apply(&mut self, entry: Entry) -> io::Result<Reply> {
+        let (shared, position) = (&self.shared, types::position(&entry.log_id));
+        let (mut batch, mut written) = (shared.batch(), None);
+        let reply = match entry.payload {
+            EntryPayload::Blank => {
+                written = Some(shared.write(batch, position, None));
+                Reply(None)
+            }
+            EntryPayload::Normal(Body { commands, seals, .. }) => {
+                let bytes = (FRAME_HEADER_BYTES + commands.len()) as u64;
+                shared.store.note_entry(bytes)?;
+                batch.add_entry(
+                    position.index,
+                    bytes,
+                    seals.then(|| self.machine.time_ms(&commands)),
+                );
+                let mut write = |batch| written = Some(shared.write(batch, position, None));
+                self.machine.apply(position, &commands, &shared.store, batch, &mut write)
+            }
+            EntryPayload::Membership(membership) => {
+                self.membership = StoredMembership::new(Some(entry.log_id), membership);
+                written = Some(shared.write(batch, position, Some(&self.membership)));
+                Reply(None)
+            }
+        };
+        match written {
+            Some(result) => result.map(|()| reply),
+            None => panic!("entry {} was applied without being written", position.index),
+        }
     }
 }
 
 /// The state machine that openraft drives.
 pub struct StateMachine {
     shared: Arc<Shared>,
-    /// Locked by this alone, but for the time in which another thread loads it.
-    machine: Arc<Mutex<Box<dyn Apply>>>,
-    directory: PathBuf,
-    membership: StoredMembership,
+    /// Only a rebuild competes for this lock.
+    pub(crate) replica: Arc<tokio::sync::Mutex<Replica>>,
     snapshots: SnapshotDirectory,
     log: Option<CommitLog>,
     /// This node, and where it reports why it must stop.
@@ -102,23 +207,20 @@ pub struct StateMachine {
 }
 
 impl StateMachine {
-    /// Drives `machine` over `shared`, whose tables lie in `directory`.
+    /// Drives `machine` over `shared`.
     ///
     /// # Errors
     /// The stored membership cannot be read.
     pub fn new(
         shared: Arc<Shared>,
-        mut machine: Box<dyn Apply>,
-        directory: PathBuf,
+        machine: Box<dyn Apply>,
         snapshots: SnapshotDirectory,
     ) -> io::Result<Self> {
-        let membership = shared.store.membership()?;
-        machine.load(&shared.store);
-        let machine = Arc::new(Mutex::new(machine));
-        Ok(Self { shared, machine, directory, membership, snapshots, log: None, own: None })
+        let replica = Arc::new(Replica::new(shared.clone(), machine)?.into());
+        Ok(Self { shared, replica, snapshots, log: None, own: None })
     }
 
-    /// Applies no entry before it is on this node's disk in `log`.
+    /// Applies the entries of `log`: all of them, and none before it is on this node's disk.
     pub fn apply_after_flush(self, log: CommitLog) -> Self {
         Self { log: Some(log), ..self }
     }
@@ -143,60 +245,37 @@ impl StateMachine {
     }
 
     /// Applies entries that came together, then wakes those who wait for them.
-    fn apply_chunk(&mut self, entries: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
+    fn apply_chunk(
+        &self,
+        replica: &mut Replica,
+        entries: Vec<EntryResponder<TypeConfig>>,
+    ) -> io::Result<()> {
         for (entry, responder) in entries {
-            let started = Instant::now();
-            let reply = self.apply_entry(entry)?;
+            let (started, next) = (Instant::now(), self.shared.applied().next_index());
+            // openraft's conformance suite has no log, and applies entries with gaps.
+            assert!(
+                self.log.is_none() || entry.log_id.index == next,
+                "entry {} is applied instead of {next}",
+                entry.log_id
+            );
+            match (&entry.payload, &self.log) {
+                // Each leader begins with a blank entry, and the group has its id by then.
+                (EntryPayload::Blank, Some(log)) => {
+                    group_file::add(&self.shared.directory, log.identity().group_id)
+                }
+                (EntryPayload::Membership(membership), _) => {
+                    self.check_feature_level(membership)?
+                }
+                _ => (),
+            }
+            let reply = replica.apply(entry)?;
             metrics::histogram!("raftmq_apply_seconds").record(started.elapsed().as_secs_f64());
             if let Some(responder) = responder {
                 responder.send(reply);
             }
         }
-        self.machine.lock().applied();
+        replica.machine.applied();
         Ok(())
-    }
-
-    fn apply_entry(&mut self, entry: Entry) -> io::Result<Reply> {
-        let position = types::position(&entry.log_id);
-        let applied = self.shared.applied();
-        assert!(
-            applied.position.is_none_or(|applied| position.index > applied.index),
-            "entry {} applied after {:?}",
-            position.index,
-            applied.position
-        );
-        let batch = self.shared.store.batch(applied.state_hash);
-        let mut written = None;
-        let reply = match entry.payload {
-            EntryPayload::Blank => {
-                // Each leader begins with one, and the group has its id by then.
-                if let Some(log) = &self.log {
-                    group_file::add(&self.directory, log.identity().group_id);
-                }
-                written = Some(self.shared.write(batch, position, None));
-                Reply(None)
-            }
-            EntryPayload::Normal(Body { commands, .. }) => {
-                let shared = &self.shared;
-                shared.store.note_entry(commands.len() as u64)?;
-                let mut write = |batch| written = Some(shared.write(batch, position, None));
-                self.machine.lock().apply(position, &commands, &shared.store, batch, &mut write)
-            }
-            EntryPayload::Membership(membership) => {
-                self.check_feature_level(&membership)?;
-                self.membership = StoredMembership::new(Some(entry.log_id), membership);
-                written = Some(self.shared.write(batch, position, Some(&self.membership)));
-                Reply(None)
-            }
-        };
-        match written {
-            Some(result) => result.map(|()| reply),
-            None => panic!("entry {} was applied without being written", position.index),
-        }
-    }
-
-    fn last_applied(&self) -> Option<LogPosition> {
-        self.shared.applied().position
     }
 }
 
@@ -205,7 +284,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        Ok((self.last_applied().map(types::from_position), self.membership.clone()))
+        let membership = self.replica.lock().await.membership.clone();
+        Ok((self.shared.applied().position.map(types::from_position), membership))
     }
 
     async fn apply<Strm>(&mut self, entries: Strm) -> io::Result<()>
@@ -222,7 +302,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             while !self.shared.store.has_room() {
                 tokio::time::sleep(files::FULL_PAUSE).await;
             }
-            self.apply_chunk(entries)?;
+            self.apply_chunk(&mut *self.replica.lock().await, entries)?;
         }
         Ok(())
     }
@@ -238,21 +318,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     ) -> io::Result<()> {
         self.check_feature_level(meta.last_membership.membership())?;
         tracing::info!(last = ?meta.last_log_id, "installing a snapshot");
-        let (snapshots, shared) = (self.snapshots.clone(), self.shared.clone());
-        let (directory, machine) = (self.directory.clone(), self.machine.clone());
+        let (snapshots, mut replica) =
+            (self.snapshots.clone(), self.replica.clone().lock_owned().await);
         // Large tables take long to copy, open and read: not on a thread that heartbeats need.
-        let replaced = raftmq_env::task::spawn_blocking(move || -> io::Result<()> {
-            files::with_room(&shared.store.waits_for_room, || {
-                let snapshot = snapshots.store_as_current(&snapshot)?;
-                let tables = snapshots.prepare_tables(&snapshot)?;
-                shared.store.replace(&directory, &tables)
-            })?;
-            machine.lock().load(&shared.store);
-            Ok(())
-        });
-        replaced.await.map_err(io::Error::other)??;
-        *self.shared.applied.write() = self.shared.store.applied();
-        self.membership = meta.last_membership.clone();
+        raftmq_env::task::spawn_blocking(move || replica.install(&snapshots, &snapshot)).await??;
         metrics::counter!("raftmq_snapshots_installed_total").increment(1);
         Ok(())
     }
@@ -260,16 +329,20 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_current_snapshot(
         &mut self,
     ) -> io::Result<Option<SnapshotOf<TypeConfig, SnapshotFiles>>> {
-        let purged = self.log.as_ref().filter(|log| log.purged().is_some());
-        match (self.snapshots.current(), purged) {
-            (Ok(Some(current)), _) if current.snapshot.is_whole() => Ok(Some(current)),
+        let purged = self.log.as_ref().and_then(CommitLog::purged);
+        let newest = self.snapshots.guard_newest();
+        let is_usable = |it: &SnapshotFiles| it.is_whole() && it.last() >= purged;
+        let newest = match (newest, &self.log) {
+            (Ok(Some(newest)), _) if is_usable(&newest) => Some(newest),
             // Raft stops if there is no snapshot for a follower that lacks purged entries.
-            (_, Some(log)) => {
+            (_, Some(log)) if purged.is_some() => {
                 tracing::warn!("there is no snapshot that can be read: building one");
-                self.snapshots.build_again(log, &self.shared.store).await.map(Some)
+                self.snapshots.build_again(log, &self.shared.store).await?;
+                self.snapshots.guard_newest()?
             }
-            (current, None) => current,
-        }
+            (newest, _) => newest?.filter(is_usable),
+        };
+        newest.map(SnapshotFiles::into_snapshot).transpose()
     }
 }
 
@@ -303,7 +376,7 @@ mod tests {
         let tables = directory.join("state");
         let shared = Arc::new(Shared::open(&tables).unwrap());
         let snapshots = SnapshotDirectory::open(directory.join("snapshots")).unwrap();
-        StateMachine::new(shared, Box::new(Nothing), tables, snapshots).unwrap()
+        StateMachine::new(shared, Box::new(Nothing), snapshots).unwrap()
     }
 
     async fn apply(machine: &mut StateMachine, index: u64) {
@@ -321,7 +394,7 @@ mod tests {
         let snapshot = builder.build_snapshot().await.unwrap();
         let mut other = open(&directory.path().join("2"));
         other.install_snapshot(&snapshot.meta, snapshot.snapshot).await.unwrap();
-        let last = other.last_applied();
+        let last = other.shared.applied().position;
         assert_eq!(last, Some(LogPosition { term: 1, index: 1 }));
         assert_eq!(snapshot.meta.last_log_id, last.map(types::from_position));
     }
@@ -356,14 +429,15 @@ mod tests {
     async fn no_snapshot_is_left_from_before_the_log() {
         let directory = tempfile::tempdir().unwrap();
         let mut machine = open(directory.path());
+        let mut guards = Vec::new();
         for index in 0..2 {
             apply(&mut machine, index).await;
-            let built = machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
+            machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
             // A follower fetches the first one, which therefore stays beside the second.
-            machine.snapshots.hold(&built.snapshot);
+            guards.push(machine.snapshots.guard_newest().unwrap());
         }
-        machine.snapshots.release();
+        drop(guards);
         machine.snapshots.remove_before(Some(LogPosition { term: 1, index: 2 })).unwrap();
-        assert!(machine.snapshots.current().unwrap().is_none());
+        assert!(machine.snapshots.guard_newest().unwrap().is_none());
     }
 }

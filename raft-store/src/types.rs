@@ -50,6 +50,8 @@ type CommittedLeaderId = <<TypeConfig as RaftTypeConfig>::LeaderId as RaftLeader
 #[derive(Clone, PartialEq, Eq)]
 pub struct Body {
     pub(crate) commands: Bytes,
+    /// Whether the entry is the last one of its segment.
+    pub(crate) seals: bool,
     /// What the entry came in, from the log or from a peer, with `commands` in it. It is stored and sent on as it is.
     frame: Option<Bytes>,
 }
@@ -57,7 +59,12 @@ pub struct Body {
 impl Body {
     /// Of an entry that is in no log yet.
     pub(crate) fn new(commands: Bytes) -> Self {
-        Self { commands, frame: None }
+        Self { commands, seals: false, frame: None }
+    }
+
+    /// Sets whether the entry, which is in no log yet, seals its segment.
+    pub(crate) fn sealing(self, seals: bool) -> Self {
+        Self { seals, ..self }
     }
 }
 
@@ -96,6 +103,8 @@ pub struct Node {
     pub feature_level: u32,
     /// The version of its program when its feature level was put on record.
     pub version: String,
+    /// The last recorded [`crate::commit_log::Identity::epoch`] of its volume.
+    pub epoch: u64,
 }
 
 impl Node {
@@ -109,7 +118,9 @@ impl Node {
 
     /// Whether this record of a member still says what the member says of itself.
     pub(crate) fn is_up_to_date(&self, now: &Self) -> bool {
-        self.is_same_place(now) && self.feature_level == now.feature_level
+        self.is_same_place(now)
+            && self.feature_level == now.feature_level
+            && self.epoch >= now.epoch
     }
 }
 
@@ -157,8 +168,8 @@ pub(crate) fn entry_frame(entry: &Entry) -> (LogPosition, Bytes) {
     let frame = match &entry.payload {
         EntryPayload::Blank => format::encode_frame(term, index, FrameKind::Blank, &[]),
         EntryPayload::Normal(Body { frame: Some(frame), .. }) => frame.clone(),
-        EntryPayload::Normal(Body { commands, frame: None }) => {
-            format::encode_frame(term, index, FrameKind::Normal, commands)
+        EntryPayload::Normal(Body { commands, seals, frame: None }) => {
+            format::encode(term, index, FrameKind::Normal, *seals, commands)
         }
         EntryPayload::Membership(membership) => {
             let body = membership_to_wire(membership).encode_to_vec();
@@ -172,7 +183,16 @@ pub(crate) fn entry_frame(entry: &Entry) -> (LogPosition, Bytes) {
 pub(crate) fn frame_entry((frame, raw): (Frame, Bytes)) -> io::Result<Entry> {
     let payload = match frame.kind {
         FrameKind::Blank => EntryPayload::Blank,
-        FrameKind::Normal => EntryPayload::Normal(Body { commands: frame.body, frame: Some(raw) }),
+        FrameKind::Normal => EntryPayload::Normal(Body {
+            commands: frame.body,
+            seals: frame.seals,
+            frame: Some(raw),
+        }),
+        FrameKind::Placeholder => {
+            let text =
+                format!("entry {} is lost, and cannot be replicated or applied", frame.index);
+            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        }
         FrameKind::Membership => {
             let membership = wire::Membership::decode(frame.body).map_err(io::Error::other)?;
             EntryPayload::Membership(membership_from_wire(membership)?)
@@ -199,6 +219,7 @@ pub(crate) fn membership_to_wire(membership: &Membership) -> wire::Membership {
             replaces: node.replaces,
             feature_level: node.feature_level,
             version: node.version.clone(),
+            epoch: node.epoch,
         })
         .collect();
     wire::Membership { configs, nodes }
@@ -220,6 +241,7 @@ pub(crate) fn membership_from_wire(membership: wire::Membership) -> io::Result<M
                 replaces: node.replaces,
                 feature_level: node.feature_level,
                 version: node.version,
+                epoch: node.epoch,
             };
             (node.node_id, value)
         })

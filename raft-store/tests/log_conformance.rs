@@ -54,7 +54,6 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for Bui
             directory: directory.path().join("log"),
             node_id: 1,
             group_hash: 7,
-            segment_bytes: 1 << 20,
             flush: FlushMode::Sync,
             can_rejoin: false,
             on_fatal: Arc::new(|error| panic!("{error}")),
@@ -63,7 +62,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for Bui
         let tables = directory.path().join("state");
         let shared = Arc::new(Shared::open(&tables).unwrap());
         let snapshots = SnapshotDirectory::open(directory.path().join("snapshots")).unwrap();
-        let machine = StateMachine::new(shared, Box::new(Counter(0)), tables, snapshots).unwrap();
+        let machine = StateMachine::new(shared, Box::new(Counter(0)), snapshots).unwrap();
         Ok((directory, LogStore::new(log, None), machine))
     }
 }

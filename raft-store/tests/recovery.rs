@@ -28,7 +28,6 @@ fn config(directory: &Path) -> LogConfig {
         directory: directory.to_owned(),
         node_id: 1,
         group_hash: 7,
-        segment_bytes: 16 << 10,
         flush: FlushMode::Sync,
         can_rejoin: false,
         on_fatal: Arc::new(|error| panic!("{error}")),
@@ -40,7 +39,8 @@ fn body(index: u64) -> Vec<u8> {
 }
 
 fn entry(index: u64) -> (LogPosition, Bytes) {
-    let frame = format::encode_frame(1, index, FrameKind::Normal, &body(index));
+    // Segments have about 16 KiB.
+    let frame = format::encode(1, index, FrameKind::Normal, index % 32 == 31, &body(index));
     (LogPosition { term: 1, index }, frame)
 }
 
@@ -209,7 +209,7 @@ async fn a_failed_flush_acknowledges_nothing_and_tells_the_fatal_handler() {
     // A directory in the way of the next segment: its creation fails.
     let big = vec![0; 20 << 10];
     let frame = |index| {
-        let bytes = format::encode_frame(1, index, FrameKind::Normal, &big);
+        let bytes = format::encode(1, index, FrameKind::Normal, true, &big);
         vec![(LogPosition { term: 1, index }, bytes)]
     };
     std::fs::create_dir(directory.path().join("00000000000000000006.log")).unwrap();

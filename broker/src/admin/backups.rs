@@ -14,12 +14,11 @@ pub(crate) type Parts<T> = ReceiverStream<Result<T, Status>>;
 pub(crate) async fn begin(
     node: &Node,
     request: wire::BeginBackupRequest,
-) -> Result<wire::BackupSource, Status> {
+) -> Result<Parts<wire::BackupSource>, Status> {
     if !request.at_leader && node.leading_term().is_some() {
         return Err(Status::unavailable("this node leads, and a follower has more time"));
     }
-    let needed_from = node.state.read().needed_from(node.raft.store());
-    node.raft.begin_backup(needed_from).await.map_err(Status::unavailable)
+    node.raft.begin_backup().await.map_err(Status::unavailable)
 }
 
 pub(crate) async fn read_file(

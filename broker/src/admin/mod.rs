@@ -10,6 +10,7 @@ pub(crate) mod find;
 pub(crate) mod groups;
 pub(crate) mod history;
 pub(crate) mod lite;
+pub(crate) mod losses;
 pub(crate) mod messages;
 pub(crate) mod offsets;
 pub(crate) mod topics;

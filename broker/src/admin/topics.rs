@@ -283,7 +283,11 @@ pub(crate) async fn undelete(
         )));
     }
     let undelete = Command::UndeleteTopic(wire::UndeleteTopic { topic_id: deleted.id, name });
-    let times = wire::Times { id: deleted.uid, ..Default::default() };
+    // A topic that was created meanwhile can have taken over the id, and other groups would take this for its renaming.
+    let is_in_use =
+        !node.state.in_topics(|it| (it.record.uid == deleted.uid).then_some(())).is_empty();
+    let id = if is_in_use { crate::background::definitions::new_id() } else { deleted.uid };
+    let times = wire::Times { id, ..Default::default() };
     match change(node, &Command::At(Box::new(undelete), times)).await? {
         CommandReply::Topic(topic) => {
             if route::is_ordered(&topic.message_types, topic.compacted) {

@@ -99,7 +99,8 @@ async fn sync_when_elected(node: &Node) {
             }
             node.neighbours.note_synced(term, ABSENCE);
         }
-        if has_leader {
+        // After a restart, a node names its last leader before it has heard from any.
+        if has_leader && node.raft.status().not_ready.is_empty() {
             had_leader_at = Some(Instant::now());
         }
         tokio::select! {
@@ -186,17 +187,19 @@ impl Compared {
 /// There are such groups, and none of them responded.
 pub(crate) async fn sync(node: &Node) -> Result<(), String> {
     let Some(listed) = node.survey().await else { return Ok(()) };
+    let has_others = listed.groups.iter().any(|it| it.name != node.config.broker_group);
     let pulled = pull_all(node, listed.groups).await;
     // Groups of a cluster without an id have no topics, so nobody has to wait for them.
     if listed.cluster_id != 0 {
         pulled?;
     }
-    join(node, listed.cluster_id).await
+    join(node, listed.cluster_id, has_others).await
 }
 
 /// Adopts the id of the cluster, or founds the cluster if `known_id` is 0. A group without topics and consumer groups founds
-/// none: the cluster may exist, and its groups be down.
-async fn join(node: &Node, known_id: u64) -> Result<(), String> {
+/// none: the cluster may exist, and its groups be down. Any other group joins only if the cluster `has_others` to pull
+/// from, because its own settings would otherwise replace theirs.
+async fn join(node: &Node, known_id: u64, has_others: bool) -> Result<(), String> {
     let (own_id, is_empty) = {
         let state = node.state.read();
         (state.cluster_id, state.topics.is_empty() && state.groups.is_empty())
@@ -206,7 +209,8 @@ async fn join(node: &Node, known_id: u64) -> Result<(), String> {
     }
     let cluster_id = match known_id {
         0 if !is_empty => node.propose_cluster_id(new_id()).await,
-        known_id => known_id,
+        known_id if is_empty || has_others => known_id,
+        _ => 0,
     };
     if cluster_id != 0 {
         let command = Command::JoinCluster(wire::JoinCluster { cluster_id });
@@ -271,10 +275,10 @@ async fn pull(
     loop {
         let listed = leader.list(in_time(TIMEOUT, asked.clone())).await;
         let mut page = listed.map_err(|status| untold(other, status.message()))?.into_inner();
-        // What was tried out on a group before it joins changes no setting that the cluster has chosen.
+        // What was tried out on a group before it joins changes no setting of the cluster.
         let is_joining = node.state.read().cluster_id == 0 && other.cluster_id != 0;
         for times in page.definitions.iter_mut().filter_map(|it| it.times.as_mut()) {
-            times.overrides = is_joining && times.changed_ms > DEFAULTS.changed_ms;
+            times.overrides = is_joining;
         }
         let version = *first_version.get_or_insert(page.version.unwrap_or_default());
         let last = page.definitions.last().map(|last| (last.kind, last.name.clone()));
@@ -636,7 +640,8 @@ fn page(node: &Node, asked: &wire::ListDefinitionsRequest) -> wire::ListDefiniti
     }
 }
 
-#[cfg(all(test, not(feature = "simulation")))]
+#[cfg(not(feature = "simulation"))]
+#[cfg(test)]
 mod tests {
     use raftmq_listener::Listener;
     use raftmq_proto::raftmq::definitions_server::DefinitionsServer;

@@ -2,7 +2,8 @@
 //! every consumer group has consumed goes before its time.
 //!
 //! The leader decides up to which log index messages go and proposes it; every replica then drops the
-//! index entries, lets Raft forget the entries (after a snapshot) and deletes the files. A message's
+//! index entries. The leader then marks the segments as expired in the manifest, and every node deletes
+//! their files. A segment's age comes from the time in its last entry. A message's
 //! age counts from when it came into its queue: a delayed one from its delivery, a dead letter from its
 //! dead-lettering.
 //!
@@ -19,14 +20,13 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
-use std::time::SystemTime;
-use std::time::UNIX_EPOCH;
 
 use futures::future::join_all;
 use raftmq_env::time;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::RecordPlace;
-use raftmq_raft_store::commit_log::ReadError;
+use raftmq_raft_store::manifest;
+use raftmq_raft_store::manifest::SegmentRecord;
 use raftmq_raft_store::state::StateStore;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -67,8 +67,6 @@ const READ_TOGETHER: usize = 8;
 const EXPIRING_TRIMS_MAX: usize = 1000;
 /// Queues that are looked at while the state is locked.
 const LOOKED_AT_MAX: usize = 500;
-/// Source of the trouble that [`unreadable`] finds.
-const TROUBLE: &str = "retention";
 
 /// Runs until `stop`.
 pub(crate) async fn run(node: Node, stop: CancellationToken) {
@@ -80,10 +78,10 @@ pub(crate) async fn run(node: Node, stop: CancellationToken) {
         }
         let leads = node.leading_term().is_some();
         goes_on = leads && decide(&node, &mut waiting).await;
-        if !leads {
-            node.raft.note_trouble(TROUBLE, String::new());
+        if leads {
+            expire_segments(&node).await;
         }
-        if let Err(error) = delete_segments(&node).await {
+        if let Err(error) = node.raft.reclaim(disk::is_short(&node)).await {
             tracing::warn!(error, "retention could not delete old segments");
         }
         node.raft.note_trouble("tier_to", node.raft.tier_failure().unwrap_or_default());
@@ -113,7 +111,9 @@ async fn decide(node: &Node, waiting: &mut Waiting) -> bool {
         false => 0,
     };
     let known = *waiting;
-    let Some((old, counted)) = node.reading(move |node| old(node, known)).await else {
+    let Some((old, counted)) =
+        node.reading(move |node| old(node, is_bounded.then_some(expired_ms), known)).await
+    else {
         return false;
     };
     *waiting = counted;
@@ -121,13 +121,9 @@ async fn decide(node: &Node, waiting: &mut Waiting) -> bool {
     // For want of room, what nobody comes for again goes soon: a group that vanished would fill the disk.
     let abandoned_ms = now_ms.saturating_sub(TAKEN_AGAIN_WITHIN.as_millis() as u64);
     let held_since_ms = if before > expired { abandoned_ms.max(expired_ms) } else { expired_ms };
-    let trim = |before_log_index| wire::Trim {
+    let trim = |before_log_index, stored_before_ms| wire::Trim {
         before_log_index,
-        // Without a bound, what is known of messages goes with them.
-        stored_before_ms: match is_bounded {
-            true => expired_ms,
-            false => stored_by_ms(node, before_log_index),
-        },
+        stored_before_ms,
         held_since_ms,
     };
     let (mut before_log_index, mut goes_on) = (0, false);
@@ -136,48 +132,28 @@ async fn decide(node: &Node, waiting: &mut Waiting) -> bool {
         let in_use = node.reading(move |node| oldest_in_use(node, before, held_since_ms)).await;
         before_log_index = in_use.unwrap_or(0);
     }
-    let trouble = unreadable(node, before).await;
-    node.raft.note_trouble(TROUBLE, trouble.unwrap_or_default());
     if before_log_index > node.state.read().trimmed_before {
         tracing::info!(before_log_index, "retention deletes older messages");
         trim_queues(node, before_log_index, held_since_ms).await;
+        // Without a bound, what is known of messages goes with them.
+        let stored_before_ms = match is_bounded {
+            true => expired_ms,
+            false => node.raft.look_up(move |store| stored_by_ms(store, before_log_index)).await,
+        };
+        let trim = |step| {
+            trim(step, if is_bounded || step == before_log_index { stored_before_ms } else { 0 })
+        };
         trim_before(node, before_log_index, trim).await;
     }
     for _ in 0..EXPIRING_TRIMS_MAX {
         // Not what expires meanwhile: under steady load that would never end.
         let expired = node.reading(move |node| has_expired_queues(node, now_ms)).await;
         let expired = expired == Some(true);
-        if !expired || node.proposer.propose(&Command::Trim(trim(0))).await.is_err() {
+        if !expired || node.proposer.propose(&Command::Trim(trim(0, expired_ms))).await.is_err() {
             break;
         }
     }
     goes_on
-}
-
-/// Says what to do if the first record that stays before this log index cannot be read in the object store: it is not carried
-/// then, and nothing after it is deleted.
-async fn unreadable(node: &Node, before: u64) -> Option<String> {
-    if before == 0 || node.raft.store().remote_end() == 0 {
-        return None;
-    }
-    let find = move |node: &Node| {
-        let (store, mut first) = (node.raft.store(), None);
-        state::timers_in_log(store, 0..before, |timer| {
-            first = state::timer(store, &timer);
-            first.is_none()
-        });
-        first.map(|(record, entry)| (record.topic_id, entry.record()))
-    };
-    let (topic_id, place) = node.reading(find).await??;
-    let read = node.raft.read_records(vec![place]).await;
-    if !matches!(read.first(), Some(Err(ReadError::Remote(_)))) {
-        return None;
-    }
-    let name = node.state.read().topics.get(&topic_id)?.record.name.clone();
-    Some(format!(
-        "retention is held up, since a message that topic {name} keeps cannot be read in the object store: bring the object \
-         back, or delete the topic if it is lost for good (docs/tiered-storage.md)"
-    ))
 }
 
 /// Proposes for a few queues at a time that everything goes that came into them before this log index. That leaves next to
@@ -288,6 +264,8 @@ struct Old {
 #[derive(Clone, Copy, Default)]
 struct Waiting {
     bytes: u64,
+    /// Those of deleted topics that can still be restored, including compacted ones.
+    deleted_bytes: u64,
     /// `None`: they were not counted yet.
     valid_until: Option<time::Instant>,
 }
@@ -295,76 +273,101 @@ struct Waiting {
 impl Waiting {
     fn count(node: &Node) -> Self {
         let started = time::Instant::now();
-        // Those of deleted topics go, and those of compacted ones are counted apart.
         let topic_ids = BTreeSet::from_iter(node.state.in_topics(|topic| Some(topic.record.id)));
+        let (mut deleted_ids, mut deleted_bytes) = (BTreeSet::new(), 0);
+        for (topic_id, topic) in &node.state.read().deleted_topics {
+            deleted_ids.insert(*topic_id);
+            deleted_bytes +=
+                topic.queues.iter().filter_map(|it| Some(it.newest?.bytes)).sum::<u64>();
+        }
         let (next_due_ms, mut bytes) = (node.state.read().next_due_ms, 0);
         state::timers_from(node.raft.store(), next_due_ms, |_, timer, entry| {
+            // Those of compacted topics are counted apart.
             if timer.newest.is_none() && topic_ids.contains(&timer.topic_id) {
                 bytes += u64::from(entry.length);
+            } else if timer.newest.is_none() && deleted_ids.contains(&timer.topic_id) {
+                deleted_bytes += u64::from(entry.length);
             }
             true
         });
         let valid_until = time::Instant::now() + started.elapsed() * COUNTED_AGAIN_AFTER;
-        Self { bytes, valid_until: Some(valid_until) }
+        Self { bytes, deleted_bytes, valid_until: Some(valid_until) }
     }
 }
 
-fn old(node: &Node, mut waiting: Waiting) -> (Old, Waiting) {
-    let config = &node.config;
-    // A clock that was set wrong a moment ago must not make everything old.
-    let now = time::wall().min(UNIX_EPOCH + Duration::from_millis(now_ms()));
-    let is_too_old = |closed_at: SystemTime| {
-        let age = now.duration_since(closed_at).unwrap_or_default();
-        !config.retention.is_zero() && age >= config.retention
-    };
-    // Closed while the clock was ahead, maybe by years: it goes with the next one.
-    let is_misdated = |closed_at: SystemTime| closed_at > now;
+/// The segments that the manifest places on the disks, and how much of them is too much.
+pub(super) struct Usage {
+    pub(super) local: Vec<SegmentRecord>,
+    /// Their bytes, including the open segment.
+    pub(super) total: u64,
+    /// The bytes that a disk still lacks once the files of all other segments are deleted.
+    pub(super) missing: u64,
+}
+
+impl Usage {
+    /// Reads the manifest from the segment with the entry at `index` on.
+    pub(super) fn of(node: &Node, index: u64) -> Self {
+        let mut local = Vec::new();
+        node.raft.store().manifest().scan(index, |segment| {
+            local.extend(Some(segment).filter(|it| it.state() == manifest::State::Local));
+            true
+        });
+        let total =
+            local.iter().map(|it| it.bytes).sum::<u64>() + node.raft.applied().open_segment.bytes;
+        let reclaimable = node.raft.log().disk_bytes().saturating_sub(total);
+        Self { local, total, missing: node.room.missing_bytes().saturating_sub(reclaimable) }
+    }
+
+    /// Accounts for a segment that leaves the disks.
+    pub(super) fn remove(&mut self, segment: &SegmentRecord) {
+        self.total = self.total.saturating_sub(segment.bytes);
+        self.missing = self.missing.saturating_sub(segment.bytes);
+    }
+}
+
+/// Decides which segments go. Those that were sealed at `expired_ms` or earlier are too old.
+fn old(node: &Node, expired_ms: Option<u64>, mut waiting: Waiting) -> (Old, Waiting) {
+    let (config, manifest) = (&node.config, node.raft.store().manifest());
+    let mut expired = 0;
+    manifest.scan(0, |segment| {
+        let is_too_old = Some(segment.time_ms) <= expired_ms;
+        expired = if is_too_old { segment.next_index } else { expired };
+        is_too_old || segment.state() == manifest::State::Expired
+    });
+    let mut old = Old { expired, before: expired };
     // What is too much for the disks goes to the object store. When that fails and sends are refused, what was consumed
     // is deleted.
-    let moves = tiering::is_on(node)
-        && (node.raft.tier_write_failure().is_none() || node.room.takes_none().is_none());
-    let (mut total, mut missing) = match moves {
-        true => (0, 0),
-        false => (node.raft.log().disk_bytes(), node.room.missing_bytes()),
-    };
+    if tiering::is_on(node)
+        && (node.raft.tier_write_failure().is_none() || node.room.takes_none().is_none())
+    {
+        return (old, waiting);
+    }
     // To delete a segment on the disks also deletes all in the object store, which are older, consumed or not.
-    let is_tiered = tiering::is_on(node) || node.raft.store().remote_end() > 0;
+    let is_tiered = tiering::is_on(node) || manifest.has_remote();
     let is_too_much =
         |total| !is_tiered && config.retention_bytes > 0 && total > config.retention_bytes;
-    let is_short = missing > 0 || is_too_much(total);
-    if is_short && waiting.valid_until.is_none_or(|until| time::Instant::now() >= until) {
+    let mut usage = Usage::of(node, node.raft.log().message_first());
+    if usage.missing == 0 && !is_too_much(usage.total) {
+        return (old, waiting);
+    }
+    if waiting.valid_until.is_none_or(|until| time::Instant::now() >= until) {
         waiting = Waiting::count(node);
     }
-    let kept = compacted_bytes(node) + waiting.bytes;
-    let kept_from = if is_short { first_kept(node.raft.store(), u64::MAX) } else { 0 };
-    let consumed = if missing > 0 { consumed_before(node) } else { 0 };
-    let mut old = Old { expired: 0, before: 0 };
-    node.raft.store().remote_segments(0, |segment| {
-        let closed_at = UNIX_EPOCH + Duration::from_millis(segment.closed_ms);
-        let too_old = is_too_old(closed_at);
-        if too_old {
-            old = Old { expired: segment.next_index, before: segment.next_index };
-        }
-        too_old || is_misdated(closed_at)
-    });
-    for (range, segment) in node.raft.log().closed_segments() {
-        let too_old = is_too_old(segment.closed_at);
-        let too_much = is_too_much(total);
-        let makes_room = missing > 0 && range.end <= consumed;
+    let deleted_bytes = if usage.missing > 0 { 0 } else { waiting.deleted_bytes };
+    let kept = compacted_bytes(node) + waiting.bytes + deleted_bytes;
+    let kept_from = first_kept(node.raft.store(), u64::MAX);
+    let consumed = if usage.missing > 0 { consumed_before(node) } else { 0 };
+    for segment in std::mem::take(&mut usage.local) {
+        let makes_room = usage.missing > 0 && segment.next_index <= consumed;
         // Rewriting the kept records gains nothing if that is nearly all there is.
-        let is_worth_it = range.end <= kept_from || total / 4 * 3 >= kept;
-        if !too_old && !(is_worth_it && (too_much || makes_room)) {
-            if is_misdated(segment.closed_at) {
-                continue;
-            }
+        let is_worth_it = segment.next_index <= kept_from || usage.total / 4 * 3 >= kept;
+        if segment.next_index > expired
+            && !(is_worth_it && (is_too_much(usage.total) || makes_room))
+        {
             break;
         }
-        if too_old {
-            old.expired = range.end;
-        }
-        old.before = range.end;
-        total = total.saturating_sub(segment.bytes);
-        missing = missing.saturating_sub(segment.bytes);
+        old.before = segment.next_index.max(expired);
+        usage.remove(&segment);
     }
     (old, waiting)
 }
@@ -391,11 +394,14 @@ fn compacted_bytes(node: &Node) -> u64 {
 }
 
 /// When all messages before this log index had been stored, in milliseconds since 1970.
-fn stored_by_ms(node: &Node, log_index: u64) -> u64 {
-    let segments = node.raft.log().closed_segments().into_iter();
-    let last = segments.take_while(|(range, _)| range.end <= log_index).last();
-    let closed = last.and_then(|(_, segment)| segment.closed_at.duration_since(UNIX_EPOCH).ok());
-    closed.map_or(0, |closed| closed.as_millis() as u64)
+fn stored_by_ms(store: &StateStore, log_index: u64) -> u64 {
+    let mut time_ms = 0;
+    store.manifest().scan(0, |segment| {
+        let is_before = segment.next_index <= log_index;
+        time_ms = if is_before { segment.time_ms } else { time_ms };
+        is_before
+    });
+    time_ms
 }
 
 /// Log index before which every message was consumed by all groups that read its topic. What no group
@@ -456,22 +462,19 @@ pub(super) async fn carry(
         }
         let places = timers.iter().map(|(_, place)| *place).collect();
         let records = timers.into_iter().zip(node.raft.read_records(places).await);
-        let records: Vec<_> = records
-            .filter_map(|((timer, place), record)| match record {
-                Ok(record) => Some(Carried { timer, record, record_offset: 0 }),
-                // Its topic is gone, so it needs no object.
-                Err(ReadError::Remote(_)) if place.length == 0 => {
-                    Some(Carried { timer, record: Default::default(), record_offset: 0 })
-                }
-                // The node reports it as trouble, once for all messages.
-                Err(ReadError::Remote(_)) => None,
-                Err(error) => {
-                    // Its segment stays, see `oldest_in_use`.
-                    tracing::error!(%error, "could not read a message that waits");
-                    None
-                }
-            })
-            .collect();
+        let records = records.filter_map(|((timer, _), record)| {
+            let is_deleted = || {
+                let record = state::timer(node.raft.store(), &timer);
+                record.is_some_and(|(record, _)| {
+                    !node.state.read().topics.contains_key(&record.topic_id)
+                })
+            };
+            // The segment of an unreadable record stays until a repair or an operator has dealt with it. That of a deleted
+            // topic does not hold up retention.
+            let record = record.ok().or_else(|| is_deleted().then(Default::default))?;
+            Some(Carried { timer, record, record_offset: 0 })
+        });
+        let records = Vec::from_iter(records);
         if records.is_empty() {
             return bytes > 0 && !has_room;
         }
@@ -509,10 +512,14 @@ fn to_carry(
         }
         true
     });
+    // A deleted topic gives up its records when retention must make room.
+    let keeps_deleted = !with_compacted || node.room.missing_bytes() == 0;
     let state = node.state.read();
     let without_gone = |(timer, topic_id, place): (wire::Timer, u32, RecordPlace)| {
         // `apply` removes the timer when its topic is gone: the record need not be rewritten.
-        let length = if state.topics.contains_key(&topic_id) { place.length } else { 0 };
+        let topic =
+            if keeps_deleted { state.kept_topic(topic_id) } else { state.topics.get(&topic_id) };
+        let length = if topic.is_some() { place.length } else { 0 };
         (timer, RecordPlace { length, ..place })
     };
     let timers = timers.into_iter().map(without_gone);
@@ -557,14 +564,23 @@ fn first_held_by(node: &Node, ids: (u32, u32), queue_id: u32, since_ms: u64) -> 
     }
 }
 
-/// On every node: deletes what was trimmed, and of what no record is in a queue any more.
+/// Marks the segments as expired that were trimmed, and of which no record is in a queue any more.
 ///
 /// A record that was moved into a queue later keeps its segment, and nothing else: what came into its queue
 /// when the record did is trimmed all the same. Otherwise each record moved over a cut would move the cut
 /// back over others, and where messages are delayed all the time nothing would ever go.
-async fn delete_segments(node: &Node) -> Result<(), String> {
-    let before = node.state.read().needed_from(node.raft.store());
-    node.raft.delete_log_before(before, disk::is_short(node)).await
+async fn expire_segments(node: &Node) {
+    let find = |node: &Node| {
+        let (store, manifest) = (node.raft.store(), node.raft.store().manifest());
+        let expire_before = node.state.read().needed_from(store);
+        let oldest = manifest.find(0, |segment| segment.state() != manifest::State::Expired)?;
+        (oldest.next_index <= expire_before).then_some(expire_before)
+    };
+    let Some(expire_before) = node.reading(find).await.flatten() else { return };
+    let update = wire::UpdateManifest { expire_before, ..Default::default() };
+    if let Err(error) = node.proposer.propose(&Command::UpdateManifest(update)).await {
+        tracing::debug!(%error, "retention will try again");
+    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! Tiered storage: moves old messages from the disks of the nodes to the object store (`tier_to`).
 //!
-//! The leader copies closed segments there, the oldest first, and has the group note each part. From then on every node
-//! deletes its own copy, as it does with what retention deletes (`retention`), and reads the entries from the store.
+//! The leader uploads sealed segments, the oldest first, and marks each as remote in the manifest. Every node then
+//! deletes its own file, and reads the entries from the store. A recovered group also copies the objects of the old group
+//! into its own folder.
 //! What still waits for its time or its transaction is carried to the tail of the log first, as a rule: it needs no
 //! store then. Messages of compacted topics are not: they stay in the store until retention carries them.
 //!
@@ -9,22 +10,21 @@
 //!
 //! Not here: copying, reading and deleting (`raft-store`).
 
-use std::ops::Range;
 use std::time::Duration;
 
-use raftmq_env::time;
 use raftmq_env::time::Instant;
 use raftmq_proto::raftmq as wire;
-use raftmq_raft_store::WrittenObject;
-use raftmq_raft_store::commit_log::ClosedSegment;
-use tokio::sync::mpsc;
+use raftmq_raft_store::manifest::SegmentRecord;
+use raftmq_raft_store::manifest::State;
 use tokio_util::sync::CancellationToken;
 
 use super::retention;
+use super::retention::Usage;
+use crate::log::clock::now_ms;
 use crate::node::Node;
 use crate::state::command::Command;
 
-/// Objects that are deleted before the group notes it.
+/// The most segments whose objects one round deletes.
 const DELETED_MAX: usize = 1000;
 /// Of a segment at most this part is carried, and the rest waits in the store. Otherwise what waits could fill the log,
 /// and would be rewritten all the time.
@@ -48,13 +48,15 @@ pub(crate) async fn run(node: Node, stop: CancellationToken) {
 async fn rounds(node: &Node) {
     // When this leader last looked for orphans.
     let mut searched: Option<Instant> = None;
+    let mut cursor = 0;
     loop {
         retention::next_round(node, false).await;
         if node.leading_term().is_none() || !is_on(node) {
             searched = None;
+            report_inherited(node, 0);
             continue;
         }
-        for done in [move_old(node).await, delete_expired(node).await] {
+        for done in [move_old(node, &mut cursor).await, delete_expired(node).await] {
             if let Err(error) = done {
                 tracing::warn!(error, "could not move old messages to the object store yet");
             }
@@ -63,99 +65,96 @@ async fn rounds(node: &Node) {
         if searched.is_none_or(|searched| searched.elapsed() >= ORPHANS_INTERVAL) {
             searched = Some(Instant::now());
             if let Err(error) = node.raft.delete_orphans().await {
-                tracing::warn!(error, "could not delete unused objects: the next try is tomorrow");
+                tracing::warn!(%error, "could not delete unused objects: the next try is tomorrow");
             }
         }
     }
 }
 
-/// Writes the next object while it reads back the one before: a link carries both directions at once. At most three objects
-/// are on their way: one is written, one waits, one is read back.
-async fn move_old(node: &Node) -> Result<(), String> {
-    let (sender, receiver) = mpsc::channel(1);
-    let (written, noted) = tokio::join!(write_due(node, sender), note_written(node, receiver));
-    noted.and(written)
-}
-
-async fn write_due(node: &Node, written: mpsc::Sender<WrittenObject>) -> Result<(), String> {
-    for (entries, ClosedSegment { bytes, closed_at }) in due(node) {
-        let mut next = entries.start.max(node.raft.store().remote_end());
-        if next < entries.end {
-            retention::carry(node, next..entries.end, bytes / CARRIED_PART, false).await;
+/// Uploads the segments that are due. No segment before `cursor` needs an upload.
+async fn move_old(node: &Node, cursor: &mut u64) -> Result<(), String> {
+    let from = *cursor;
+    let Some((first, due)) = node.reading(move |node| due(node, from)).await else { return Ok(()) };
+    *cursor = first;
+    let mut inherited = due.iter().filter(|segment| segment.state() == State::Remote).count();
+    report_inherited(node, inherited);
+    for segment in due {
+        if segment.state() == State::Local {
+            retention::carry(
+                node,
+                segment.first_index..segment.next_index,
+                segment.bytes / CARRIED_PART,
+                false,
+            )
+            .await;
         }
-        while next < entries.end {
-            let object = node.raft.copy_to_store(next..entries.end, closed_at).await?;
-            next = object.next_index();
-            if written.send(object).await.is_err() {
-                return Ok(());
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Reads each object back, and has the group note it.
-async fn note_written(
-    node: &Node,
-    mut written: mpsc::Receiver<WrittenObject>,
-) -> Result<(), String> {
-    while let Some(object) = written.recv().await {
-        let segment = node.raft.check_in_store(object).await?;
-        note(node, wire::NoteRemote { segment: Some(segment), forget_before: 0 }).await?;
-        // Another leader has noted another part meanwhile, so this one was ignored. The next one could leave a gap: the next
-        // round resumes where the group is.
-        if node.raft.store().remote_end() != segment.next_index {
-            break;
+        let uploaded = node.raft.upload(&segment).await.map_err(|error| error.to_string())?;
+        update(node, wire::UpdateManifest { uploaded, ..Default::default() }).await?;
+        if segment.state() == State::Remote {
+            inherited -= 1;
+            report_inherited(node, inherited);
         }
     }
     Ok(())
 }
 
-/// Closed segments that are old enough, or for which there is no room, with their entries.
-fn due(node: &Node) -> Vec<(Range<u64>, ClosedSegment)> {
-    let (config, log) = (&node.config, node.raft.log());
-    // What is not applied could still be replaced by another leader.
-    let applied = node.raft.applied().position.map_or(0, |applied| applied.index + 1);
-    let (mut total, mut missing) = (log.disk_bytes(), node.room.missing_bytes());
-    let (mut segments, mut due_count, now) = (Vec::new(), 0, time::wall());
-    for (entries, segment) in log.closed_segments() {
-        let age = now.duration_since(segment.closed_at).unwrap_or_default();
-        let is_too_much = config.retention_bytes > 0 && total > config.retention_bytes;
-        let is_due = age >= config.tier_after || is_too_much || missing > 0;
-        // Closed while the clock was ahead, maybe by years: it goes with the next one.
-        let is_misdated = segment.closed_at > now;
-        if entries.end > applied || !(is_due || is_misdated) {
-            break;
-        }
-        total = total.saturating_sub(segment.bytes);
-        missing = missing.saturating_sub(segment.bytes);
-        segments.push((entries, segment));
-        if is_due {
-            due_count = segments.len();
-        }
-    }
-    segments.truncate(due_count);
-    segments
+/// Tells operators that the folder of an older group must stay, until `count` is 0.
+fn report_inherited(node: &Node, count: usize) {
+    let text = format!(
+        "{count} segments are still being copied from an older group's folder in tier_to: keep that folder"
+    );
+    node.raft.note_trouble("inherited", if count > 0 { text } else { String::new() });
 }
 
-async fn delete_expired(node: &Node) -> Result<(), String> {
-    let store = node.raft.store();
-    let needed = node.state.read().needed_from(store);
-    let mut expired = Vec::new();
-    store.remote_segments(0, |segment| {
-        let is_expired = segment.next_index <= needed && expired.len() < DELETED_MAX;
-        if is_expired {
-            expired.push(segment);
+/// Returns the first index from `from` on that is not in this group's objects, and the segments to upload now: those
+/// that are old enough, for which the disks have no room, or that are in another group's objects.
+fn due(node: &Node, from: u64) -> (u64, Vec<SegmentRecord>) {
+    let (config, manifest) = (&node.config, node.raft.store().manifest());
+    let mut first = node.raft.applied().open_segment.first_index;
+    let mut due = Vec::new();
+    manifest.scan(from, |segment| {
+        let is_foreign =
+            segment.objects.iter().any(|it| it.group_id != node.raft.broker_group_id());
+        let is_inherited = segment.state() == State::Remote && is_foreign;
+        if is_inherited || segment.state() == State::Local {
+            first = first.min(segment.first_index);
         }
-        is_expired
+        due.extend(is_inherited.then_some(segment));
+        true
     });
-    let Some(last) = expired.last() else { return Ok(()) };
-    let forget_before = last.next_index;
-    node.raft.delete_from_store(&expired).await?;
-    note(node, wire::NoteRemote { segment: None, forget_before }).await
+    let (mut usage, now_ms) = (Usage::of(node, first), now_ms());
+    for segment in std::mem::take(&mut usage.local) {
+        let is_old =
+            Duration::from_millis(now_ms.saturating_sub(segment.time_ms)) >= config.tier_after;
+        let is_too_much = config.retention_bytes > 0 && usage.total > config.retention_bytes;
+        if !is_old && !is_too_much && usage.missing == 0 {
+            break;
+        }
+        usage.remove(&segment);
+        due.push(segment);
+    }
+    due.sort_by_key(|segment| segment.first_index);
+    (first, due)
 }
 
-async fn note(node: &Node, what: wire::NoteRemote) -> Result<(), String> {
-    let noted = node.proposer.propose(&Command::NoteRemote(what)).await;
-    noted.map(drop).map_err(|error| error.to_string())
+/// Deletes the objects of expired segments, and then their rows in the manifest.
+async fn delete_expired(node: &Node) -> Result<(), String> {
+    let expired = node.raft.look_up(|store| {
+        let mut expired = Vec::new();
+        store.manifest().scan(0, |segment| {
+            let is_expired = segment.state() == State::Expired && expired.len() < DELETED_MAX;
+            expired.extend(is_expired.then_some(segment));
+            is_expired
+        });
+        expired
+    });
+    let expired = expired.await;
+    let Some(forget_before) = expired.last().map(|last| last.next_index) else { return Ok(()) };
+    node.raft.delete_objects(&expired).await.map_err(|error| error.to_string())?;
+    update(node, wire::UpdateManifest { forget_before, ..Default::default() }).await
+}
+
+async fn update(node: &Node, update: wire::UpdateManifest) -> Result<(), String> {
+    let applied = node.proposer.propose(&Command::UpdateManifest(update)).await;
+    applied.map(drop).map_err(|error| error.to_string())
 }

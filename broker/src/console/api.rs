@@ -86,6 +86,8 @@ pub(super) const ROUTES: &[(&str, &str, &str, &str)] = &[
     ("GET", "/v1/cluster/broker-groups", "Admin/ListBrokerGroups", "list_broker_groups"),
     ("POST", "/v1/cluster/drain", "Admin/DrainBrokerGroup", "drain_broker_group"),
     ("POST", "/v1/cluster/snapshot", "Admin/TriggerSnapshot", "trigger_snapshot"),
+    ("GET", "/v1/cluster/losses", "Admin/ListLosses", "list_losses"),
+    ("POST", "/v1/cluster/losses", "Admin/AcceptLoss", "accept_loss"),
     ("GET", "/v1/topics", "Console/PageTopics", "list_topics"),
     ("POST", "/v1/topics", "Admin/CreateTopic", "create_topic"),
     ("GET", "/v1/topics/{name}", "Admin/DescribeTopic", "describe_topic"),
@@ -472,7 +474,7 @@ mod tests {
     #[test]
     fn operators_can_do_everything_over_http_but_backups() {
         // Pages of topics and groups stand for the whole lists.
-        let others = ["ListTopics", "ListGroups", "BeginBackup", "NoteBackup"];
+        let others = ["ListTopics", "ListGroups", "NoteBackup"];
         for of_admin in method("Admin/ListUsers").parent_service().methods() {
             let name = format!("Admin/{}", of_admin.name());
             let is_left_out = of_admin.is_server_streaming() || others.contains(&of_admin.name());

@@ -262,7 +262,7 @@ impl Pull {
     ) -> Option<(Pulled, NotePull)> {
         let follows = matches!(*node.leadership.borrow(), Leadership::Remote { .. });
         // Conditions take turns in the lanes of the leader.
-        if !follows || self.filter.needs_properties() {
+        if !follows || self.filter.needs_properties() || node.raft.is_quarantined() {
             return None;
         }
         if node.read_slowly_at.lock().is_some_and(|at| at.elapsed() < LEADER_READS_FOR) {

@@ -90,6 +90,12 @@ fn storage(node: &Node, status: &wire::NodeStatusResponse, page: &mut Page) {
     page.add("raftmq_disk_free_bytes", &[], status.disk_free_bytes);
     page.add("raftmq_disk_total_bytes", &[], status.disk_total_bytes);
     page.add("raftmq_disk_reserve_bytes", &[], room::reserve_bytes(status.disk_total_bytes));
+    page.add_line(
+        ("raftmq_lost_messages_total", "counter"),
+        "",
+        &[],
+        node.state.read().lost_messages,
+    );
     page.add("raftmq_flush_sync", &[], (status.flush == "sync").into());
     let (topic_count, group_count, oldest_ms, backup) = {
         let state = node.state.read();

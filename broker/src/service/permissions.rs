@@ -96,13 +96,15 @@ impl RequestName {
                 both(&[Get])
             }
             "list_topics" | "list_groups" | "list_dead_letters" => cluster(&[List, Get]),
-            "cluster_status" | "list_settings" => cluster(&[Get]),
+            "cluster_status" | "list_settings" | "list_losses" => cluster(&[Get]),
             "transfer_leader" | "add_node" | "remove_node" | "trigger_snapshot"
             | "change_setting" | "drain_broker_group" => cluster(&[Update]),
 
             "create_user" | "update_user" | "delete_user" | "list_users" | "update_policies" => {
                 SUPER_USER
             }
+            // It deletes messages of any topic.
+            "accept_loss" => SUPER_USER,
             // These show everything, the secret keys of all users too.
             "begin_backup" | "read_backup_file" | "read_backup_log" | "note_backup" => SUPER_USER,
 

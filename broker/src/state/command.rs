@@ -114,8 +114,9 @@ pub enum Command {
     PutUser(wire::PutUser),
     DeleteUser(wire::DeleteUser),
     Drain(wire::Drain),
-    NoteRemote(wire::NoteRemote),
+    UpdateManifest(wire::UpdateManifest),
     SplitQueues(wire::SplitQueues),
+    AcceptLoss(wire::AcceptLoss),
     JoinCluster(wire::JoinCluster),
     UndeleteTopic(wire::UndeleteTopic),
     PurgeTopic(wire::PurgeTopic),
@@ -327,8 +328,9 @@ pub fn encode(command: &Command) -> Encoded {
         Command::Drain(message) => (31, message.encode_to_vec().into()),
         Command::CommitOffsets(message) => (32, message.encode_to_vec().into()),
         Command::TrimQueues(message) => (33, message.encode_to_vec().into()),
-        Command::NoteRemote(message) => (34, message.encode_to_vec().into()),
+        Command::UpdateManifest(message) => (34, message.encode_to_vec().into()),
         Command::SplitQueues(message) => (35, message.encode_to_vec().into()),
+        Command::AcceptLoss(message) => (36, message.encode_to_vec().into()),
         Command::JoinCluster(message) => (37, message.encode_to_vec().into()),
         Command::UndeleteTopic(message) => (38, message.encode_to_vec().into()),
         Command::PurgeTopic(message) => (39, message.encode_to_vec().into()),
@@ -361,6 +363,8 @@ fn changes(command: &Command) -> usize {
         Command::DeleteTopic(_) | Command::PurgeTopic(_) | Command::DeleteGroup(_) => {
             DELETION_CHANGES
         }
+        // It must be the first command of its entry, so it costs a whole one.
+        Command::AcceptLoss(_) => COMMANDS_MAX,
         Command::At(command, _) => changes(command),
         Command::Carry(carry) => carry.records.len(),
         // Out of one queue, and into another.
@@ -551,8 +555,9 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
         31 => Command::Drain(message(body)?),
         32 => Command::CommitOffsets(message(body)?),
         33 => Command::TrimQueues(message(body)?),
-        34 => Command::NoteRemote(message(body)?),
+        34 => Command::UpdateManifest(message(body)?),
         35 => Command::SplitQueues(message(body)?),
+        36 => Command::AcceptLoss(message(body)?),
         37 => Command::JoinCluster(message(body)?),
         38 => Command::UndeleteTopic(message(body)?),
         39 => Command::PurgeTopic(message(body)?),
@@ -714,7 +719,7 @@ mod tests {
                 levels[level as usize - 1].push(kind);
             }
         }
-        assert_eq!(levels, [Vec::from_iter((1..=39_u8).filter(|kind| *kind != 36))]);
+        assert_eq!(levels, [Vec::from_iter(1..=39)]);
     }
 
     #[test]

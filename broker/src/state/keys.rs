@@ -9,7 +9,7 @@
 //! | 5 progress | group id (4), topic id (4), queue id (4) | next offset (8); how many messages table 20 has of it (8), if any |
 //! | 6 in flight | group id (4), topic id (4), queue id (4), queue offset (8) | `InflightRecord` |
 //! | 7 message id | hour of storing (4), topic id (4), message id | queue id (4), queue offset (8), time (8), timer (20) if it is delayed |
-//! | 8 counters | name byte | next topic id, next group id, leader's time, totals, revision, trimmed index, backup, whether the group is drained, cluster id |
+//! | 8 counters | name byte | next topic id, next group id, leader's time, totals, revision, trimmed index, backup, whether the group is drained, lost messages, cluster id |
 //! | 9 timer | due time (8), log index (8), offset (4) | `TimerRecord` |
 //! | 10 timer by log | log index (8), offset (4), timer (20) | empty |
 //! | 11 half | topic id (4), transaction id | `HalfRecord` |
@@ -26,6 +26,7 @@
 //! | 22 newest | topic id (4), two hashes of the key (8 each) | timer (20) |
 //! | 23 definition | kind (1), name | `Times` |
 //! | 24 moved topic | topic id (4) | id of the broker group that stores its messages now (8); all bits set: none yet |
+//! | 25 loss | index of the entry that accepted it (8), sequence number (4) | `LossRecord` |
 //!
 //! Tables 5, 6, 14 and 18 to 20 may have keys of deleted topics and groups for a while: see `apply::deleted`.
 //!
@@ -62,6 +63,7 @@ pub(super) mod table {
     pub(crate) const NEWEST: u8 = 22;
     pub(crate) const DEFINITION: u8 = 23;
     pub(crate) const MOVED_TOPIC: u8 = 24;
+    pub(crate) const LOSS: u8 = 25;
 }
 
 /// Messages of one hour share a bucket of the tables of message ids and keys, which retention drops as a whole.
@@ -291,6 +293,11 @@ pub(super) fn moved_key(log_index: u64, topic_id: u32, queue_id: u32, offset: u6
     key.extend_from_slice(&queue_id.to_be_bytes());
     key.extend_from_slice(&offset.to_be_bytes());
     key
+}
+
+/// Returns the smallest key of a table whose keys begin with a log index.
+pub(super) fn log_index_key(table: u8, log_index: u64) -> Vec<u8> {
+    [&[table][..], &log_index.to_be_bytes()].concat()
 }
 
 pub(super) fn put_timer(bytes: &mut Vec<u8>, timer: &Timer) {

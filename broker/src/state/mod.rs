@@ -157,6 +157,8 @@ pub struct State {
     pub(crate) next_due_ms: u64,
     /// The newest complete backup that is on record.
     pub(crate) backup: wire::NoteBackup,
+    /// The number of messages that accepted losses have removed since the group was created.
+    pub(crate) lost_messages: u64,
     /// Purged topics whose lite topics are still in `oldest`, from this queue id on.
     deleted_parents: Vec<(Topic, u32)>,
     /// What was deleted and takes long to free: not while the state is locked.
@@ -329,6 +331,7 @@ impl Default for State {
             trimmed_before: 0,
             next_due_ms: u64::MAX,
             backup: wire::NoteBackup::default(),
+            lost_messages: 0,
             deleted_parents: Vec::new(),
             gone: Vec::new(),
         }
@@ -590,6 +593,7 @@ impl State {
         if let Some(value) = store.get(&[table::COUNTERS, 3]) {
             self.backup = decode(&value);
         }
+        self.lost_messages = store.get(&[table::COUNTERS, 5]).map_or(0, |it| keys::u64_at(&it, 0));
         self.cluster_id = store.get(&[table::COUNTERS, 6]).map_or(0, |it| keys::u64_at(&it, 0));
         self.is_draining = store.get(&[table::COUNTERS, 4]).is_some_and(|value| value == [1]);
     }
@@ -845,7 +849,7 @@ pub(crate) fn timers_in_log(
     entries: Range<u64>,
     mut visit: impl FnMut(wire::Timer) -> bool,
 ) {
-    let key = |index: u64| [&[table::TIMER_BY_LOG][..], &index.to_be_bytes()].concat();
+    let key = |index| keys::log_index_key(table::TIMER_BY_LOG, index);
     store.scan(&key(entries.start), &key(entries.end), |key, _| visit(keys::timer_at(key, 13)));
 }
 
@@ -915,9 +919,18 @@ pub(crate) fn moved_before(
     log_index: u64,
     mut visit: impl FnMut(&[u8], Moved) -> bool,
 ) {
-    let mut end = vec![table::MOVED];
-    end.extend_from_slice(&log_index.to_be_bytes());
+    let end = keys::log_index_key(table::MOVED, log_index);
     store.scan(&[table::MOVED], &end, |key, value| visit(key, Moved::of(key, value)));
+}
+
+/// Returns the first `count` records of the losses that the entry at `log_index` and later ones accepted.
+pub(crate) fn losses(store: &StateStore, log_index: u64, count: usize) -> Vec<wire::LossRecord> {
+    let mut losses = Vec::new();
+    store.scan(&keys::log_index_key(table::LOSS, log_index), &[table::LOSS + 1], |_, value| {
+        losses.push(decode(value));
+        losses.len() < count
+    });
+    losses
 }
 
 fn scan(store: &StateStore, table: u8, mut visit: impl FnMut(&[u8], &[u8])) {

@@ -174,12 +174,13 @@ pub fn commands() -> impl Strategy<Value = Command> {
         1 => (1..4u32, 1..6u32).prop_map(|(topic_id, queue_count)| {
             Command::SplitQueues(wire::SplitQueues { topic_id, queue_count })
         }),
-        1 => (0..20u64).prop_map(|first_index| Command::NoteRemote(wire::NoteRemote {
-            segment: Some(wire::RemoteSegment {
-                first_index, next_index: first_index + 2, ..Default::default()
-            }),
-            forget_before: first_index / 2,
-        })),
+        1 => (0..20u64).prop_map(|expire_before| {
+            Command::UpdateManifest(wire::UpdateManifest { expire_before, ..Default::default() })
+        }),
+        1 => (0..60u64, 1..4u64, 0..3u32).prop_map(|(first_index, count, limit)| {
+            let ranges = vec![wire::IndexRange { first_index, next_index: first_index + count }];
+            Command::AcceptLoss(wire::AcceptLoss { ranges, limit })
+        }),
     ]
 }
 

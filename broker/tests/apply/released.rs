@@ -18,14 +18,11 @@ use raftmq_raft_store::FlushMode;
 use raftmq_raft_store::Leadership;
 use raftmq_raft_store::RaftConfig;
 use raftmq_raft_store::RaftGroup;
-use raftmq_raft_store::commit_log::LogPosition;
-use raftmq_raft_store::commit_log::format::FrameKind;
 use raftmq_raft_store::commit_log::inspect::inspect;
 use raftmq_raft_store::state::StateStore;
 
 use crate::agreement;
 use crate::every_kind::Writer;
-use crate::replica::Replica;
 use crate::replica::commands as simple;
 
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -85,20 +82,17 @@ async fn data_of_released_versions_gives_the_same_state() {
         let directory = directory.path();
         tar("--extract", &archive, directory, &[]);
         let written = StateStore::open(&directory.join("state")).unwrap().applied();
-        let mut replica = Replica::new();
-        let damages = inspect(&directory.join("log"), |entry| {
-            if entry.kind == FrameKind::Normal {
-                let position = LogPosition { term: entry.term, index: entry.index };
-                replica.apply_entry(position, entry.body);
+        assert!(inspect(&directory.join("log"), |_| ()).unwrap().is_empty());
+        // The second start has no state, and applies the whole log again.
+        for _ in 0..2 {
+            let (group, state) = start(directory).await;
+            assert_eq!(group.handle().applied().state_hash, written.state_hash);
+            assert!(state.read().topic("orders").is_some());
+            group.shutdown().await;
+            for derived in ["state", "snapshots"] {
+                std::fs::remove_dir_all(directory.join(derived)).unwrap();
             }
-        });
-        assert!(damages.unwrap().is_empty());
-        assert_eq!(replica.applied.state_hash, written.state_hash);
-
-        let (group, state) = start(directory).await;
-        assert_eq!(group.handle().applied().state_hash, written.state_hash);
-        assert!(state.read().topic("orders").is_some());
-        group.shutdown().await;
+        }
     }
 }
 

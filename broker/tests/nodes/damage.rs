@@ -6,12 +6,15 @@ use std::path::Path;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use raftmq_broker::Applier;
 use raftmq_broker::FlushMode;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::v2::Code;
 use raftmq_raft_store::commit_log::inspect;
+use raftmq_raft_store::offline::Recovery;
 use raftmq_raft_store::offline::Survivor;
+use raftmq_raft_store::offline::Target;
 
 use crate::cluster;
 use crate::cluster::Cluster;
@@ -54,7 +57,6 @@ damage_tests! { assert_recovers_from_peers:
 }
 
 damage_tests! { assert_single_node_continues:
-    a_single_node_continues_without_its_oldest_segment => |data| remove(&segments(data)[0]),
     a_single_node_continues_without_its_newest_segment => |data| {
         remove(&segments(data).pop().unwrap());
     },
@@ -330,7 +332,11 @@ async fn assert_single_node_continues(lose: fn(&Path)) {
     assert!(refused.contains("`raftmq cluster recover`"), "{refused}");
     let survivor = Survivor::read(cluster.data(0), |_| ()).unwrap();
     assert!(survivor.group_id > 0 && !survivor.damages.is_empty());
-    survivor.begin_new_group("of a test").unwrap();
+    let (target, mut recovery) = (Target::replacing(&survivor).unwrap(), Recovery::default());
+    recovery.add_survivor(&survivor).unwrap();
+    let report = Box::pin(recovery.run(&target, Applier::for_recovery())).await.unwrap();
+    target.commit(&report, "of a test").unwrap();
+    drop(survivor);
     cluster.start_node(0).await;
     cluster.ready().await;
     send_80(&cluster, 1).await;
@@ -364,6 +370,37 @@ async fn assert_single_node_continues(lose: fn(&Path)) {
     assert_eq!(found.len(), 1);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_single_node_continues_without_its_oldest_segment_once_the_loss_is_accepted() {
+    let mut cluster = Cluster::start_with(1, |config| config.segment_bytes = 64 << 10).await;
+    cluster.create("t", "g").await;
+    send_80(&cluster, 0).await;
+    cluster.stop_node(0).await;
+    remove(&segments(cluster.data(0))[0]);
+    cluster.start_node(0).await;
+    cluster.ready().await;
+    let lost = accept_losses(&cluster).await as usize;
+    assert!((1..20).contains(&lost), "{lost}");
+    let (mut client, mut count) = (cluster.client(0).await, 0);
+    wait_for("all other messages are received", async || {
+        count += cluster::receive(&mut client, "t", "g", Duration::from_secs(1)).await.len();
+        count + lost == 80
+    })
+    .await;
+}
+
+/// Waits until node 0 lists unavailable entries, and accepts their loss. Returns the number of lost messages.
+pub(super) async fn accept_losses(cluster: &Cluster) -> u64 {
+    let (mut admin, mut ranges) = (cluster.admin(0).await, Vec::new());
+    wait_for("the entries are listed as unavailable", async || {
+        ranges =
+            admin.list_losses(wire::ListLossesRequest {}).await.unwrap().into_inner().unavailable;
+        !ranges.is_empty()
+    })
+    .await;
+    admin.accept_loss(wire::AcceptLossRequest { ranges }).await.unwrap().into_inner().lost_messages
+}
+
 /// Raft looks at an entry there when it starts.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_alone_starts_although_its_oldest_segment_is_empty() {
@@ -385,6 +422,7 @@ async fn a_node_that_is_alone_starts_although_its_oldest_segment_is_empty() {
 async fn a_node_can_be_added_to_one_that_has_a_damaged_message() {
     let mut cluster = Cluster::start_with(2, |config| {
         config.segment_bytes = 64 << 10;
+        config.retention_interval = Duration::from_millis(200);
         // The first node makes a group of its own.
         config.members.truncate(config.node_id as usize);
     })
@@ -441,10 +479,6 @@ async fn a_group_without_any_tables_keeps_its_messages() {
     let started = futures::future::join_all(starts).await;
     assert!(started.iter().all(Result::is_err), "they wait for each other");
     assert_eq!(logs(), before);
-    // `raftmq cluster recover` shows what they lack.
-    let survivor = Survivor::read(cluster.data(1), |_| ()).unwrap();
-    assert!(survivor.damages.iter().any(|damage| damage.path.ends_with("snapshots")));
-    drop(survivor);
 
     remove(&data.join("snapshots"));
     std::fs::rename(data.join("kept"), data.join("snapshots")).unwrap();
@@ -528,7 +562,7 @@ async fn damage_that_a_backup_finds_is_repaired() {
     flip(&segments(cluster.data(1))[3]);
     let read = async || {
         let request =
-            wire::ReadLogRequest { first_index: 0, next_index: u64::MAX, following: None };
+            wire::ReadLogRequest { first_index: 0, next_index: u64::MAX, ..Default::default() };
         let log = cluster.admin(1).await.read_backup_log(request).await.unwrap();
         let mut chunks = log.into_inner();
         loop {
@@ -538,8 +572,10 @@ async fn damage_that_a_backup_finds_is_repaired() {
             }
         }
     };
-    assert!(!read().await, "the damage is not handed out");
-    wait_for("the next backup succeeds", read).await;
+    assert!(read().await, "the node obtains the entry from a peer");
+    let log = cluster.data(1).join("log");
+    wait_for("the file is repaired", async || inspect::inspect(&log, |_| ()).unwrap().is_empty())
+        .await;
 }
 
 /// Nobody reads the damaged entries, and no node restarts. All copies of one segment have the same damage: the others do

@@ -508,41 +508,42 @@ async fn a_retention_of_zero_keeps_messages() {
     assert_eq!(offsets(&cluster, 0, "t").await, (0, 10));
 }
 
-/// The first segment of the only node was closed while the clock was a year ahead, and the second one yesterday.
-pub(super) async fn restart_with_misdated_segment(cluster: &mut Cluster) {
-    cluster.stop_node(0).await;
-    let (now, day) = (SystemTime::now(), Duration::from_secs(86_400));
-    for (segment, closed_at) in segments(cluster.data(0)).iter().zip([now + 365 * day, now - day]) {
-        let file = std::fs::OpenOptions::new().write(true).open(segment).unwrap();
-        file.set_modified(closed_at).unwrap();
-    }
-    cluster.start_node(0).await;
-    cluster.ready().await;
-}
-
-/// Nothing went before that time had come.
+/// A copied or restored file has any modification time.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_segment_that_was_closed_in_the_future_holds_nothing_up() {
+async fn the_time_of_a_file_does_not_age_its_messages() {
     let mut cluster = Cluster::start_with(1, |config| {
         config.segment_bytes = 64 << 10;
         config.retention = Duration::from_secs(3600);
         config.retention_interval = Duration::from_millis(100);
     })
     .await;
-    let one_queue =
-        wire::CreateTopicRequest { name: "t".into(), queue_count: 1, ..Default::default() };
-    cluster.admin(0).await.create_topic(one_queue).await.unwrap();
+    for (name, retention_ms) in [("t", 0), ("short", 1000)] {
+        let topic = wire::CreateTopicRequest {
+            name: name.into(),
+            queue_count: 1,
+            retention_ms,
+            ..Default::default()
+        };
+        cluster.admin(0).await.create_topic(topic).await.unwrap();
+    }
     let body = "x".repeat(50 << 10);
     for number in 0..10 {
         send(&cluster, message("t", &format!("id-{number}"), &body)).await;
     }
-    restart_with_misdated_segment(&mut cluster).await;
+    cluster.stop_node(0).await;
+    for segment in segments(cluster.data(0)) {
+        let file = std::fs::OpenOptions::new().write(true).open(segment).unwrap();
+        file.set_modified(SystemTime::now() - Duration::from_secs(86_400)).unwrap();
+    }
+    cluster.start_node(0).await;
+    cluster.ready().await;
+    send(&cluster, message("short", "id", "x")).await;
     let started = Instant::now();
-    while offsets(&cluster, 0, "t").await.0 == 0 {
-        assert!(started.elapsed() < PATIENCE, "what is a day old is still there");
+    while offsets(&cluster, 0, "short").await.0 == 0 {
+        assert!(started.elapsed() < PATIENCE, "retention does not run");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    assert!(offsets(&cluster, 0, "t").await.0 < 10, "the rest is not old");
+    assert_eq!(offsets(&cluster, 0, "t").await, (0, 10));
 }
 
 async fn offsets(cluster: &Cluster, number: usize, topic: &str) -> (u64, u64) {

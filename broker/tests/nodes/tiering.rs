@@ -20,7 +20,7 @@ use crate::cluster::code;
 use crate::cluster::message;
 use crate::cluster::request;
 use crate::cluster::resource;
-use crate::retention::restart_with_misdated_segment;
+use crate::damage::accept_losses;
 
 const MESSAGES: usize = 60;
 const BODY_BYTES: usize = 10_000;
@@ -132,12 +132,13 @@ async fn a_replaced_node_reads_old_messages_from_the_store_and_its_loss_costs_no
     })
     .await;
     receive_all(&cluster, "t", "g", MESSAGES).await;
-    let first = wire::MessageHistoryRequest { topic: "t".into(), ..Default::default() };
-    let told = cluster.admin(replaced).await.message_history(first).await.unwrap().into_inner();
-    let kinds: Vec<Kind> = told.events.iter().map(wire::HistoryEvent::kind).collect();
-    assert_eq!(kinds, [Kind::Stored, Kind::HandedOut, Kind::Acked]);
-    assert!(told.events[0].time_ms > 0, "the entry was read in the store: {told:?}");
 
+    // The other nodes still have the entries in memory.
+    for other in (0..3).filter(|other| *other != replaced) {
+        cluster.stop_node(other).await;
+        cluster.start_node(other).await;
+        cluster.agree().await;
+    }
     std::fs::rename(&place, &lost).unwrap();
     let status = pull_first(&cluster).await;
     assert_eq!(status.code(), Code::HaNotAvailable, "{status:?}");
@@ -159,6 +160,11 @@ async fn a_replaced_node_reads_old_messages_from_the_store_and_its_loss_costs_no
     std::fs::rename(&lost, &place).unwrap();
     receive_all(&cluster, "t", "late", MESSAGES).await;
     receive_all(&cluster, "new", "late", 10).await;
+    let first = wire::MessageHistoryRequest { topic: "t".into(), ..Default::default() };
+    let told = cluster.admin(replaced).await.message_history(first).await.unwrap().into_inner();
+    let kinds: Vec<Kind> = told.events.iter().map(wire::HistoryEvent::kind).collect();
+    assert_eq!(kinds[..3], [Kind::Stored, Kind::HandedOut, Kind::Acked]);
+    assert!(told.events[0].time_ms > 0, "the entry was read in the store: {told:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -238,22 +244,6 @@ async fn nodes_that_do_not_share_a_store_keep_their_own_copies() {
     receive_all(&cluster, "t", "g", 20).await;
 }
 
-/// Nothing moved before that time had come.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_segment_that_was_closed_in_the_future_keeps_no_other_on_the_disk() {
-    let directory = tempfile::tempdir().unwrap();
-    let place = directory.path().join("store");
-    let mut cluster = Cluster::start_with(1, |config| {
-        tiered(config, &place);
-        config.tier_after = Duration::from_secs(3600);
-    })
-    .await;
-    cluster.create("t", "g").await;
-    send(&cluster, "t", 20).await;
-    restart_with_misdated_segment(&mut cluster).await;
-    wait_for("both are in the store", async || objects(&place).len() >= 2).await;
-}
-
 /// The last leader was deposed before the group noted it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_leader_deletes_objects_that_the_group_does_not_use() {
@@ -282,7 +272,7 @@ async fn a_new_leader_deletes_objects_that_the_group_does_not_use() {
 
 /// As in a group from a backup whose oldest objects the living group has deleted.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_object_that_holds_up_retention_is_reported_until_its_topic_is_deleted() {
+async fn a_lost_object_that_holds_up_retention_is_reported_until_its_loss_is_accepted() {
     let directory = tempfile::tempdir().unwrap();
     let place = directory.path().join("store");
     let mut cluster = Cluster::start_with(1, |config| tiered(config, &place)).await;
@@ -305,16 +295,14 @@ async fn a_lost_object_that_holds_up_retention_is_reported_until_its_topic_is_de
     std::fs::remove_file(old.first().unwrap()).unwrap();
     cluster.configs[0].retention = Duration::from_secs(2);
     cluster.start_node(0).await;
-    wait_for("the topic is named", async || {
-        cluster.status(0).await.iter().any(|it| it.trouble.contains("topic table"))
+    wait_for("the loss is reported", async || {
+        cluster.status(0).await.iter().any(|it| it.trouble.contains("raftmq cluster losses"))
     })
     .await;
-    let delete = wire::DeleteTopicRequest { name: "table".into() };
-    cluster.admin(0).await.delete_topic(delete).await.unwrap();
+    assert!(accept_losses(&cluster).await > 0);
     wait_for("retention goes on", async || {
         let statuses = cluster.status(0).await;
-        objects(&place).is_disjoint(&old)
-            && !statuses.iter().any(|it| it.trouble.contains("topic table"))
+        objects(&place).is_disjoint(&old) && statuses.iter().all(|it| it.trouble.is_empty())
     })
     .await;
 }

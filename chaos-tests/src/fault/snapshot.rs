@@ -69,8 +69,9 @@ pub(super) async fn interrupted(
         others.flat_map(|other| [Link::new(own, other), Link::new(other, own)]).collect();
     links_of(field)?.change(&links, |quality| quality.rate_bytes_per_s = Some(BYTES_PER_S))?;
     field.cluster.restart(broker)?;
+    let data = field.cluster.data_directory(broker);
     let transfer =
-        Transfer { broker, incoming: field.cluster.data_directory(broker).join("incoming") };
+        Transfer { broker, incoming: data.join("incoming"), repair: data.join("repair") };
     let mut hits: Vec<String> = Vec::new();
     for _ in 0..TIMES {
         if !transfer.begun(field).await {
@@ -96,16 +97,18 @@ pub(super) async fn interrupted(
     Ok(Effect { is_seen: count > 0, evidence })
 }
 
-/// The transfer of a snapshot to a node.
+/// The transfer of a snapshot to a node, and of the segments that it fetches afterwards.
 struct Transfer {
     broker: usize,
     /// Where the node keeps what has arrived.
     incoming: PathBuf,
+    /// Where it writes the segment that it is fetching.
+    repair: PathBuf,
 }
 
 impl Transfer {
     fn is_under_way(&self) -> bool {
-        self.incoming.join("ID").exists()
+        self.incoming.join("ID").exists() || self.repair.exists()
     }
 
     fn is_complete(&self) -> bool {
@@ -131,7 +134,10 @@ impl Transfer {
     /// Waits until everything is there, or the transfer has come to nothing.
     async fn arrived(&self) {
         let begin = Instant::now();
-        while self.is_under_way() && !self.is_complete() && begin.elapsed() < BEGIN_LIMIT {
+        while self.incoming.join("ID").exists()
+            && !self.is_complete()
+            && begin.elapsed() < BEGIN_LIMIT
+        {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }
@@ -144,7 +150,7 @@ impl Transfer {
         if !self.is_under_way() {
             return None;
         }
-        let parts = ["log", "log/part", "tables"].map(|part| self.incoming.join(part));
+        let parts = [self.incoming.join("tables"), self.repair.clone()];
         let files = parts.into_iter().flat_map(std::fs::read_dir).flatten().flatten();
         let files = files.filter_map(|file| file.metadata().ok()).filter(Metadata::is_file);
         let bytes: u64 = files.map(|file| file.len()).sum();

@@ -5,9 +5,6 @@ mod manifest;
 mod restore;
 mod store;
 
-use std::fs::DirBuilder;
-use std::io::ErrorKind;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::time::Duration;
@@ -17,13 +14,17 @@ use std::time::SystemTime;
 use clap::Args;
 use clap::Subcommand;
 use raftmq_proto::names;
+use raftmq_raft_store::offline::Recovery;
+use raftmq_raft_store::offline::Report;
+use raftmq_raft_store::offline::Target;
 use serde::Serialize;
 
 use self::manifest::Manifest;
 use self::restore::Plan;
-use self::restore::Restored;
-use self::store::Store;
+pub(super) use self::store::Store;
 use super::AdminArgs;
+use super::recovery::MissingView;
+use super::recovery::Scratch;
 use crate::exit::Exit;
 use crate::exit::Failure;
 use crate::output;
@@ -32,7 +33,6 @@ use crate::output::OutputArgs;
 use crate::output::Table;
 use crate::progress::Progress;
 use crate::quantity;
-use crate::stop;
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -90,13 +90,13 @@ enum Verb {
         #[command(flatten)]
         at: BackupLocation,
     },
-    /// Check a backup: restore it into a temporary directory, read all of it, and delete the copy
+    /// Check a backup: read all of it, and rebuild its state in a temporary directory
     Verify {
         #[command(flatten)]
         at: BackupLocation,
         #[command(flatten)]
         choice: Choice,
-        /// Directory with room for the whole backup [default: the system's temporary directory]
+        /// Directory with room for twice the state store [default: the system's temporary directory]
         #[arg(long, value_name = "DIRECTORY")]
         scratch: Option<PathBuf>,
         /// For a backup made with --skip-tiered: check that old messages are in this tier_to [default: only count their objects]
@@ -115,6 +115,12 @@ enum Verb {
         /// The broker group as it was at this time [default: as in the backup]
         #[arg(long, value_parser = quantity::time, value_name = "TIME")]
         until: Option<SystemTime>,
+        /// The tier_to of the backed-up group: also restore what the backup lacks from there, including later messages
+        #[arg(long, value_name = "PLACE")]
+        tier_to: Option<String>,
+        /// Restore a damaged backup without the log entries that cannot be read
+        #[arg(long)]
+        accept_damage: bool,
     },
 }
 
@@ -146,52 +152,69 @@ pub async fn run(args: BackupArgs) -> Result<(), Failure> {
             let tier = tier_to.as_deref().map(Store::open).transpose()?;
             let backups = manifest::of_one_broker_group(&store, choice.backup.as_deref()).await?;
             let plan = Plan::new(&backups, u64::MAX)?;
-            let name = format!("raftmq-verify-{}", std::process::id());
-            let directory = scratch.unwrap_or_else(std::env::temp_dir).join(name);
-            let stop = stop::requested()?;
-            // Other users can read a directory for temporary files, and this one gets all messages.
-            DirBuilder::new().mode(0o700).create(&directory).map_err(|error| {
-                let text = format!("could not make {}: {error}", directory.display());
-                match error.kind() {
-                    // Process ids are the same again in each container.
-                    ErrorKind::AlreadyExists => Failure::failed(text)
-                        .hint("`raftmq backup verify` was killed there: delete the directory"),
-                    _ => Failure::failed(text),
-                }
-            })?;
-            let verified = tokio::select! {
-                verified = plan.verify(&store, tier.as_ref(), &directory, meter) => verified,
-                () = stop => Err(Failure::new(Exit::Unavailable, "interrupted before the end")),
+            let verify = async {
+                let scratch = Scratch::new(scratch)?;
+                plan.verify(&store, tier.as_ref(), &scratch.0, meter).await
             };
-            // The check is done, whether or not the copy can be deleted.
-            let _removed = std::fs::remove_dir_all(&directory);
-            let (restored, count) = verified?;
+            let report = super::recovery::unless_stopped(verify).await?;
+            let count = report.objects.len();
             let view = VerifiedView {
-                restored: RestoredView::new(&backups, restored, None),
+                restored: RestoredView::new(&backups, &report, None),
                 tiered_objects: count,
                 unchecked_objects: if tier.is_some() { 0 } else { count },
             };
             output.print(&view, VerifiedView::text)
         }
-        Verb::Restore { at, choice, data_dir, until } => {
+        Verb::Restore { at, choice, data_dir, until, tier_to, accept_damage } => {
             let store = Store::open(&at.place)?;
             let backups = manifest::of_one_broker_group(&store, choice.backup.as_deref()).await?;
             let until_ms = until.map(quantity::since_1970_ms).transpose();
             let until_ms = until_ms.map_err(Failure::usage)?.unwrap_or(u64::MAX);
             let plan = Plan::new(&backups, until_ms)?;
-            let restored = plan.restore(&store, &data_dir, meter).await?;
-            output.print(&RestoredView::new(&backups, restored, Some(data_dir)), |view| {
+            let mut recovery = Recovery::default();
+            if let (Some(place), Some(backup)) = (tier_to, backups.last()) {
+                let group_id =
+                    u64::from_str_radix(&backup.broker_group_id, 16).map_err(Failure::failed)?;
+                recovery.add_object_store(Store::open(&place)?.objects().clone(), group_id);
+            }
+            let report = plan.restore(&store, recovery, &data_dir, accept_damage, meter).await?;
+            output.print(&RestoredView::new(&backups, &report, Some(data_dir)), |view| {
                 let directory = view.data_dir.as_deref().unwrap_or_default();
                 format!(
-                    "{directory} shows the broker group as it was at {}\n\
+                    "{}{directory} shows the broker group as it was at {}\n\
                      Start a node there with its usual configuration: it begins a new broker group, and `raftmq cluster \
                      add-node` brings others.\n  raftmq broker --data-dir {}",
+                    view.missing.text(),
                     view.last_written,
                     names::quoted(directory)
                 )
             })
         }
     }
+}
+
+/// Adds the newest backup of the group with this id in `place` to `recovery`. Returns its size in bytes.
+pub(super) async fn add_newest(
+    recovery: &mut Recovery,
+    place: &str,
+    broker_group_id: &str,
+    target: &Target,
+    output: OutputArgs,
+) -> Result<u64, Failure> {
+    let store = Store::open(place)?;
+    store.check_directory()?;
+    let missing = || {
+        Failure::new(
+            Exit::NotFound,
+            format!("{place} has no backup of broker group {broker_group_id}"),
+        )
+    };
+    let plan = Plan::new(
+        &[manifest::newest_of(&store, broker_group_id).await?.ok_or_else(missing)?],
+        u64::MAX,
+    )?;
+    plan.add_to(recovery, &store, target, &mut Meter::new(output, 0)).await?;
+    Ok(plan.bytes())
 }
 
 /// A copy that fell behind its rate may exceed it to make up for at most this much time.
@@ -309,15 +332,18 @@ struct RestoredView {
     last_index: u64,
     last_written: String,
     data_dir: Option<String>,
+    #[serde(flatten)]
+    missing: MissingView,
 }
 
 impl RestoredView {
-    fn new(backups: &[Manifest], restored: Restored, data_dir: Option<PathBuf>) -> Self {
+    fn new(backups: &[Manifest], restored: &Report, data_dir: Option<PathBuf>) -> Self {
         Self {
             backup: backups.last().map_or_else(String::new, Manifest::name),
             last_index: restored.last_index,
             last_written: output::time_ms(restored.last_written_ms),
             data_dir: data_dir.map(|directory| directory.display().to_string()),
+            missing: restored.into(),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! `raftmq cluster`.
 
 mod drain_group;
+mod losses;
 mod recover;
 
 use std::collections::BTreeMap;
@@ -134,9 +135,15 @@ enum Verb {
     Snapshot,
     /// Make a new broker group from a surviving node, when the majority is permanently lost
     ///
-    /// Reads the data of nodes that are down. Without --execute it changes nothing, and says what each of them has
-    /// and what may be missing.
+    /// Merges the data directories of stopped nodes, a backup and the object store, and takes each log entry from any of them
+    /// that has it intact. Without --execute it changes nothing, and reports what is missing.
     Recover(recover::RecoverArgs),
+    /// List the log entries of which no copy exists, and the messages whose loss was accepted
+    Losses,
+    /// Remove the messages of such entries, so that consumers, retention, tiered storage and backups continue
+    ///
+    /// This cannot be undone. The leader rejects entries of which a copy may exist, for example on a member that is down.
+    AcceptLoss(losses::AcceptLossArgs),
 }
 
 pub async fn run(args: ClusterArgs) -> Result<(), Failure> {
@@ -190,7 +197,9 @@ pub async fn run(args: ClusterArgs) -> Result<(), Failure> {
                 format!("the snapshot holds everything up to log index {index}")
             })
         }
-        Verb::Recover(args) => recover::run(args, output).await,
+        Verb::Recover(args) => Box::pin(recover::run(args, output)).await,
+        Verb::Losses => losses::list(&admin, output).await,
+        Verb::AcceptLoss(args) => losses::accept(args, &admin, output).await,
     }
 }
 

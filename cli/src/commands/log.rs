@@ -82,7 +82,7 @@ struct EntryView {
 struct DamageView {
     file: String,
     offset: u64,
-    rest_bytes: u64,
+    corrupt_bytes: u64,
     what: String,
 }
 
@@ -95,6 +95,7 @@ impl From<Inspected> for EntryView {
                 FrameKind::Blank => "blank",
                 FrameKind::Normal => "commands",
                 FrameKind::Membership => "membership",
+                FrameKind::Placeholder => "placeholder",
             },
             body_bytes: entry.body.len() as u64,
             crc32c: entry.crc32c,
@@ -165,7 +166,7 @@ fn read(data_dir: &Path, visit: impl FnMut(Inspected)) -> Result<Vec<DamageView>
     let view = |damage: inspect::Damage| DamageView {
         file: damage.path.display().to_string(),
         offset: damage.offset,
-        rest_bytes: damage.rest_bytes,
+        corrupt_bytes: damage.corrupt_bytes,
         what: damage.what,
     };
     Ok(damages.into_iter().map(view).collect())
@@ -175,10 +176,10 @@ fn damaged(damages: &[DamageView]) -> Result<(), Failure> {
     if damages.is_empty() {
         return Ok(());
     }
-    let lines = damages.iter().map(|damage| match damage.rest_bytes {
+    let lines = damages.iter().map(|damage| match damage.corrupt_bytes {
         0 => format!("{}: {}", damage.file, damage.what),
         bytes => format!(
-            "{} holds no entry from offset {} on ({bytes} bytes): {}",
+            "{} has {bytes} corrupt bytes from offset {} on: {}",
             damage.file, damage.offset, damage.what
         ),
     });

@@ -7,13 +7,13 @@ use std::time::Duration;
 use std::time::Instant;
 use std::time::SystemTime;
 
-use serde_json::Value;
-
 use crate::cluster::Cluster;
 use crate::cluster::Outcome;
 use crate::cluster::client;
 use crate::cluster::spawn;
 use crate::cluster::wait_for;
+use crate::recover::check_recovered;
+use crate::recover::messages;
 
 #[test]
 fn a_group_is_backed_up_under_load_and_comes_back_with_every_message_and_offset() {
@@ -71,10 +71,8 @@ fn a_group_is_backed_up_under_load_and_comes_back_with_every_message_and_offset(
     wait_for("the backup is on record", || has_backup(&cluster).then_some(()));
     assert!(!has_backup(&restored));
 
-    let node = restored.run_new(2);
-    restored.ok(&format!("cluster add-node {}", restored.nodes[node].peer()));
-    assert_eq!(restored.voters(), [1, 2]);
-    restored.send(node);
+    drop(cluster);
+    check_recovered(&mut restored, &["t", "load"]);
 }
 
 #[test]
@@ -169,6 +167,7 @@ fn old_messages_come_back_without_the_objects_of_tiered_storage() {
     let group_id = restored.broker_group_of(0)["group_id"].clone();
     assert_eq!(paths(&tier), [tier.join(group_id.as_str().unwrap())]);
     assert!(all(&restored) == sent, "messages are missing in the new objects");
+    check_recovered(&mut restored, &["t", "prices"]);
 }
 
 #[test]
@@ -221,9 +220,9 @@ fn a_group_comes_back_as_it_was_at_a_time() {
         (format!("--until {between}"), 3),
         (String::new(), 4),
     ] {
-        let restored = restore(&cluster, &format!("{place} {until}"));
+        let mut restored = restore(&cluster, &format!("{place} {until}"));
         assert_eq!(messages(&restored, "t").len(), count, "{until}");
-        restored.send(0);
+        check_recovered(&mut restored, &["t"]);
     }
     let too_early = format!("{place} --until 2020-01-01T00:00:00Z --data-dir {place}-early");
     assert_eq!(cluster.cli(&format!("backup restore {too_early}")).code(), 3);
@@ -271,13 +270,7 @@ fn the_node_that_is_left_begins_a_new_group_and_others_join_it() {
         let log = cluster.nodes[2].log();
         log.lines().any(|line| words.iter().all(|word| line.contains(*word))).then_some(())
     });
-    for node in [0, 1] {
-        cluster.run(node);
-        wait_for("the emptied node answers", || cluster.status_of(node));
-        cluster.ok(&format!("cluster add-node {}", cluster.nodes[node].peer()));
-    }
-    assert_eq!(cluster.voters(), [1, 2, 3]);
-    cluster.send(0);
+    check_recovered(&mut cluster, &["t"]);
 }
 
 /// Backs up `BACKUP_GB` GiB of messages (default: 10), and needs four times that in free space.
@@ -346,12 +339,6 @@ fn restore(from: &Cluster, backup: &str) -> Cluster {
 fn lose(cluster: &mut Cluster, node: usize) {
     cluster.nodes[node].kill();
     std::fs::remove_dir_all(&cluster.nodes[node].dir).unwrap();
-}
-
-/// The first 100 messages of each queue, with their places.
-fn messages(cluster: &Cluster, topic: &str) -> Vec<Value> {
-    let peeked = cluster.ok(&format!("message peek {topic} --offset 0 --count 100"));
-    peeked.as_array().unwrap().clone()
 }
 
 fn files(place: &str) -> Vec<PathBuf> {

@@ -85,6 +85,7 @@ fn a_node_that_is_alone_counts_damage_in_its_log() {
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
     cluster.ok("topic create t");
+    cluster.ok("topic create u");
     let segment = cluster.nodes[0].dir.join("log/00000000000000000000.log");
     let mut bytes = std::fs::read(&segment).unwrap();
     bytes[70] ^= 1;
@@ -102,6 +103,7 @@ fn a_node_counts_the_segments_that_it_repairs() {
     (0..3).for_each(|node| cluster.run(node));
     cluster.wait_for_voters(&[1, 2, 3]);
     cluster.ok("topic create t");
+    cluster.ok("topic create u");
     let node = &cluster.nodes[cluster.leader()];
     let segment = node.dir.join("log/00000000000000000000.log");
     let mut bytes = std::fs::read(&segment).unwrap();
@@ -120,7 +122,10 @@ fn a_node_whose_log_is_gone_tells() {
     std::fs::remove_dir_all(cluster.nodes[victim].dir.join("log")).unwrap();
     cluster.run(victim);
     wait_for("its log tells", || {
-        cluster.nodes[victim].log().contains("the log is gone").then_some(())
+        cluster.nodes[victim]
+            .log()
+            .contains("the log lacks applied entries: this node rejoins")
+            .then_some(())
     });
     wait_for("it answers", || cluster.status_of(victim));
     let metrics = cluster.nodes[victim].http_get("/metrics");

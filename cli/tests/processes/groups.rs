@@ -302,11 +302,28 @@ fn no_acknowledged_message_is_lost_while_topics_are_deleted_and_groups_go_down()
     broker_groups.b.run(0);
     let mut second = send_to_both("second");
 
-    // The other group crashes, too.
+    // A mirror copies both groups to another cluster, while the other group crashes too.
+    let mut site = BrokerGroups::start();
+    site.run_b();
+    let (mirror, other) = (site.servers.add(0), site.servers.nodes[0].client());
+    site.servers.nodes[mirror].spawn(command(&[
+        "mirror",
+        &name_server,
+        &other,
+        "orders",
+        "--interval=200ms",
+    ]));
+    let is_mirrored = |sent: &BTreeSet<String>| {
+        let peeked =
+            serde_json::from_slice(&site.a.cli("message peek orders --count 100").stdout).ok()?;
+        (names(&peeked, "body") == *sent).then_some(())
+    };
+    wait_for("the mirror has begun", || is_mirrored(&second));
     broker_groups.a.nodes[0].kill();
     second.insert(send("orders", "alone", &brokers[1]));
     broker_groups.a.run(0);
     second.extend(send_to_both("third"));
+    wait_for("the mirror has copied the rest", || is_mirrored(&second));
 
     // A group that is drained is not empty before everything in it is consumed.
     let left = || -> Value {
@@ -315,7 +332,9 @@ fn no_acknowledged_message_is_lost_while_topics_are_deleted_and_groups_go_down()
             serde_json::from_slice(&output.stdout).ok()
         })
     };
-    assert_eq!(left()["unconsumed_count"], 6);
+    wait_for("the mirror has committed its offsets", || {
+        (left()["unconsumed_count"] == 6).then_some(())
+    });
     for (topic, sent) in [("archive", first), ("orders", second)] {
         let receive =
             format!("message receive {topic} --group readers --wait 30s --count {}", sent.len());

@@ -321,7 +321,6 @@ fn a_node_that_joins_tells_how_far_it_is() {
     wait_for("the oldest messages are gone", || {
         (cluster.status_of(0)?["log_bytes"].as_u64()? < 6 << 20).then_some(())
     });
-    // Entries after the last snapshot come at full speed.
     cluster.ok("cluster snapshot");
 
     let node = cluster.run_new(2);
@@ -330,7 +329,8 @@ fn a_node_that_joins_tells_how_far_it_is() {
     let status = wait_for("the new node is on its way", || {
         let status = cluster.status_of_member(0, 2)?;
         let (fetched, total) = (&status["fetched_bytes"], &status["fetch_total_bytes"]);
-        (0 < fetched.as_u64()? && fetched.as_u64() < total.as_u64()).then_some(status)
+        (0 < fetched.as_u64()? && fetched.as_u64() < total.as_u64() && total.as_u64()? > 2 << 20)
+            .then_some(status)
     });
     let trouble = status["trouble"].as_str().unwrap();
     assert!(trouble.contains("fetching what it lacks: "), "{trouble}");
@@ -338,11 +338,12 @@ fn a_node_that_joins_tells_how_far_it_is() {
     assert!(answer.starts_with("HTTP/1.0 503"), "{answer}");
     assert!(answer.contains("fetching what it lacks: "), "{answer}");
 
-    let staged = cluster.nodes[node].dir.join("incoming/log");
+    let staged = cluster.nodes[node].dir.join("log");
     let kept_bytes = wait_for("a whole segment has arrived", || {
-        let mut paths = std::fs::read_dir(&staged).ok()?.flatten().map(|item| item.path());
-        let segment = paths.find(|path| path.extension().is_some_and(|it| it == "log"))?;
-        Some(segment.metadata().ok()?.len())
+        let sizes = std::fs::read_dir(&staged)
+            .ok()?
+            .filter_map(|item| Some(item.ok()?.metadata().ok()?.len()));
+        sizes.max().filter(|bytes| *bytes >= 1 << 20)
     });
     let fetched_bytes = "raftmq_fetched_bytes_total";
     assert!(cluster.nodes[node].counter(fetched_bytes) > kept_bytes / 2);

@@ -1,39 +1,317 @@
-//! `raftmq cluster recover` with a damaged log.
+//! Corrupt data, accepted loss and `raftmq cluster recover`. Every recovery ends with [`check_recovered`].
 
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::process::Command;
+
+use raftmq_raft_store::commit_log::format::FrameKind;
 use raftmq_raft_store::commit_log::inspect::inspect;
+use raftmq_raft_store::state::StateStore;
+use serde_json::Value;
+use serde_json::json;
 
 use crate::cluster::Cluster;
 use crate::cluster::Outcome;
+use crate::cluster::client;
+use crate::cluster::wait_for;
+
+/// The options with which a few MiB of messages make the log shrink.
+const SMALL_LOG: [&str; 3] =
+    ["--segment-bytes=1048576", "--retention-interval-ms=200", "--retention-bytes=4194304"];
+
+/// Checks that the group of the only running node works: it adds two nodes, lets each node lead and serve the messages
+/// of `topics`, compares the state hashes, takes a backup, and sees the log shrink.
+pub fn check_recovered(cluster: &mut Cluster, topics: &[&str]) {
+    let read =
+        |cluster: &Cluster| Vec::from_iter(topics.iter().map(|topic| messages(cluster, topic)));
+    let expected = read(cluster);
+    cluster.nodes.retain(|node| node.is_up());
+    cluster.options.retain(|it| !SMALL_LOG.contains(&it.as_str()));
+    let (options, first_id) = (cluster.options.clone(), cluster.nodes[0].id);
+    for id in [11, 12] {
+        let node = cluster.run_new(id);
+        cluster.ok(&format!("cluster add-node {}", cluster.nodes[node].peer()));
+    }
+    for id in [11, 12, first_id] {
+        lead(cluster, id);
+        assert!(read(cluster) == expected, "node {id} has other messages");
+    }
+    wait_for_equal_states(cluster);
+    let place = cluster.dir.path().join("last-backup");
+    cluster.ok(&format!("backup create {}", place.display()));
+    cluster.ok(&format!("backup verify {}", place.display()));
+
+    cluster.ok("topic create filler");
+    let applied = cluster.status_of(0).unwrap()["applied_index"].as_u64();
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    cluster.options = [options, SMALL_LOG.map(str::to_owned).to_vec()].concat();
+    (0..3).for_each(|node| cluster.run(node));
+    wait_for("the log shrinks on every node", || {
+        fill(cluster, "filler");
+        let has_shrunk = |node| {
+            cluster.status_of(node).is_some_and(|it| it["message_first_index"].as_u64() > applied)
+        };
+        (0..3).all(has_shrunk).then_some(())
+    });
+}
+
+/// Returns the first 100 messages of each queue, with their offsets.
+pub fn messages(cluster: &Cluster, topic: &str) -> Vec<Value> {
+    let peeked = cluster.ok(&format!("message peek {topic} --offset 0 --count 100"));
+    peeked.as_array().unwrap().clone()
+}
+
+fn bodies(messages: &[Value]) -> BTreeSet<&str> {
+    messages.iter().map(|message| message["body"].as_str().unwrap()).collect()
+}
+
+fn lead(cluster: &Cluster, id: u64) {
+    let transfer = format!("cluster transfer-leader --to {id}");
+    wait_for("the node leads", || {
+        (cluster.nodes[cluster.leader()].id == id || cluster.cli(&transfer).code() == 0)
+            .then_some(())
+    });
+}
+
+fn wait_for_equal_states(cluster: &Cluster) {
+    wait_for("the state hashes are equal", || {
+        let broker_group = cluster.broker_group_of(cluster.leader());
+        let members = broker_group["members"].as_array()?;
+        let state =
+            |member: &Value| (member["applied_index"].clone(), member["state_hash"].clone());
+        members
+            .iter()
+            .all(|it| !it["state_hash"].is_null() && state(it) == state(&members[0]))
+            .then_some(())
+    });
+}
+
+/// Sends more than one small segment.
+fn fill(cluster: &Cluster, topic: &str) {
+    let endpoint = cluster.nodes[cluster.leader()].client();
+    client(&format!("message send {topic} {} --count 12", "x".repeat(100_000)), &endpoint);
+}
+
+/// Starts a group with the one-queue topic `orders`, which holds `order-0` to `order-4`, each in its own entry.
+fn start(count: u64, options: &[&str]) -> Cluster {
+    let mut cluster = Cluster::new(count);
+    cluster.options = options.iter().map(|it| it.to_string()).collect();
+    (0..count as usize).for_each(|node| cluster.run(node));
+    cluster.wait_for_voters(&Vec::from_iter(1..=count));
+    cluster.ok("topic create orders --queues 1");
+    cluster.ok("group create readers");
+    for number in 0..5 {
+        client(&format!("message send orders order-{number}"), &cluster.nodes[0].client());
+    }
+    wait_for_equal_states(&cluster);
+    cluster
+}
+
+/// Flips a bit in the length of the entry that holds `text`, so that a reader must search for the next entry. Returns its index.
+fn corrupt(data: &Path, text: &str) -> u64 {
+    let mut found = None;
+    inspect(&data.join("log"), |entry| {
+        if entry.body.windows(text.len()).any(|it| it == text.as_bytes()) {
+            found.get_or_insert(entry);
+        }
+    })
+    .unwrap();
+    let entry = found.unwrap();
+    let mut bytes = std::fs::read(&entry.path).unwrap();
+    bytes[entry.offset as usize + 9] ^= 1;
+    std::fs::write(&entry.path, bytes).unwrap();
+    entry.index
+}
+
+/// Returns the command that executes the recovery of which `report` is the dry run.
+fn executing(recover: &str, report: &Value) -> String {
+    format!("{recover} --execute --group-id {}", report["group_id"].as_str().unwrap())
+}
+
+fn copy(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
+}
 
 #[test]
-fn entries_after_a_damaged_one_are_given_up_only_when_the_operator_accepts_it() {
-    let mut cluster = Cluster::start(1);
-    for _ in 0..3 {
-        cluster.send(0);
-    }
+fn one_corrupt_entry_loses_one_message_and_the_sources_stay_unchanged() {
+    let mut cluster = start(1, &[]);
     cluster.nodes[0].stop();
-    let data = &cluster.nodes[0].dir;
-    let mut entries = Vec::new();
-    inspect(&data.join("log"), |entry| entries.push(entry)).unwrap();
-    let damaged = &entries[entries.len() - 3];
-    let mut bytes = std::fs::read(&damaged.path).unwrap();
-    // Its length: nothing tells where the next one begins.
-    bytes[damaged.offset as usize + 10] ^= 1;
-    std::fs::write(&damaged.path, bytes).unwrap();
+    let (data, original) = (cluster.nodes[0].dir.clone(), cluster.dir.path().join("original"));
+    let index = corrupt(&data, "order-2");
+    copy(&data, &original);
 
     let recover = format!("cluster recover --data-dir {}", data.display());
-    let seen = cluster.ok(&recover);
-    assert_eq!(seen["nodes"][0]["last_index"], damaged.index - 1, "{seen}");
-    let told = seen["nodes"][0]["damages"][0].as_str().unwrap();
-    let lost = format!("3 entries, {} to {}", damaged.index, damaged.index + 2);
-    assert!(told.contains(&lost), "{told}");
-    assert!(told.contains(&format!("from offset {} ", damaged.offset)), "{told}");
+    let report = cluster.ok(&recover);
+    assert_eq!(report["missing_entries"], json!([{"first_index": index, "last_index": index}]));
+    let lost = json!([{"topic": "orders", "lite_topic": null, "queue_id": 0, "first_offset": 2, "count": 1}]);
+    assert_eq!(report["lost_messages"], lost);
+    let rejected = cluster.cli(&executing(&recover, &report));
+    assert!(
+        rejected.code() == 1 && rejected.err().contains("--accept-damage"),
+        "{}",
+        rejected.err()
+    );
+    let done = cluster.ok(&format!("{} --accept-damage", executing(&recover, &report)));
+    for name in ["log", "state"] {
+        let kept = Path::new(done["replaced"].as_str().unwrap()).join(name);
+        assert!(
+            Command::new("diff")
+                .arg("-r")
+                .args([kept, original.join(name)])
+                .status()
+                .unwrap()
+                .success()
+        );
+    }
 
-    let execute = format!("{recover} --execute --group-id {}", seen["group_id"].as_str().unwrap());
-    let refused = cluster.cli(&execute);
-    assert_eq!(refused.code(), 1, "{}", refused.err());
-    assert!(refused.err().contains(&lost), "{}", refused.err());
-    assert!(!data.join("new-group").exists());
-    cluster.ok(&format!("{execute} --accept-damage"));
-    assert!(std::fs::read_to_string(data.join("new-group")).unwrap().contains(&lost));
+    cluster.run(0);
+    cluster.wait_for_voters(&[1]);
+    assert_eq!(cluster.ok("cluster losses")["accepted"], lost);
+    let metrics = cluster.nodes[0].http_get("/metrics");
+    assert!(
+        metrics
+            .lines()
+            .any(|it| it.starts_with("raftmq_lost_messages_total{") && it.ends_with(" 1"))
+    );
+    let received =
+        client("message receive orders --group readers --count 4", &cluster.nodes[0].client());
+    assert_eq!(bodies(&received), ["order-0", "order-1", "order-3", "order-4"].into());
+    check_recovered(&mut cluster, &["orders"]);
+}
+
+#[test]
+fn a_corrupt_entry_that_was_never_applied_does_not_take_the_later_ones() {
+    let mut cluster = start(1, &[]);
+    // The state store has not been flushed.
+    cluster.nodes[0].kill();
+    let index = corrupt(&cluster.nodes[0].dir, "order-2");
+    let recover = format!("cluster recover --data-dir {}", cluster.nodes[0].dir.display());
+    let report = cluster.ok(&recover);
+    assert_eq!(report["unknown_entries"], json!([{"first_index": index, "last_index": index}]));
+    cluster.ok(&format!("{} --accept-damage", executing(&recover, &report)));
+    cluster.run(0);
+    cluster.wait_for_voters(&[1]);
+    assert_eq!(
+        bodies(&messages(&cluster, "orders")),
+        ["order-0", "order-1", "order-3", "order-4"].into()
+    );
+    check_recovered(&mut cluster, &["orders"]);
+}
+
+#[test]
+fn corrupt_sources_complete_each_other() {
+    let mut cluster = start(3, &[]);
+    let (sent, place) = (messages(&cluster, "orders"), cluster.dir.path().join("backups"));
+    cluster.ok(&format!("backup create {}", place.display()));
+    for body in ["order-5", "order-6", "order-7"] {
+        client(&format!("message send orders {body}"), &cluster.nodes[0].client());
+    }
+    wait_for_equal_states(&cluster);
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    let mut recover = format!("cluster recover --backup {}", place.display());
+    for (node, body) in [(0, "order-5"), (1, "order-6")] {
+        let data = &cluster.nodes[node].dir;
+        corrupt(data, body);
+        corrupt(data, "order-1");
+        std::fs::remove_dir_all(data.join("state")).unwrap();
+        recover += &format!(" --data-dir {}", data.display());
+    }
+    let node = cluster.add(4);
+    recover += &format!(" --into {}", cluster.nodes[node].dir.display());
+    let report = cluster.ok(&recover);
+    assert_eq!(report["is_damaged"], false, "{report}");
+    cluster.ok(&executing(&recover, &report));
+    cluster.run(node);
+    cluster.wait_for_voters(&[4]);
+    let recovered = messages(&cluster, "orders");
+    assert!(recovered.starts_with(&sent) && recovered.len() == 8, "{recovered:?}");
+    check_recovered(&mut cluster, &["orders"]);
+}
+
+#[test]
+fn an_accepted_loss_removes_messages_and_timers_and_the_group_continues() {
+    let mut cluster = start(1, &SMALL_LOG[..2]);
+    cluster.ok("topic create prices --type compacted --queues 1");
+    client("message send prices price-1 --key EUR", &cluster.nodes[0].client());
+    cluster.ok("topic create large");
+    fill(&cluster, "large");
+    cluster.nodes[0].stop();
+    let indexes = ["order-2", "price-1"].map(|body| corrupt(&cluster.nodes[0].dir, body));
+    cluster.run(0);
+    cluster.wait_for_voters(&[1]);
+
+    let failed =
+        cluster.cli(&format!("backup create {}", cluster.dir.path().join("backups").display()));
+    assert!(failed.err().contains("raftmq cluster losses"), "{}", failed.err());
+    let listed = json!(indexes.map(|index| json!({"first_index": index, "last_index": index})));
+    wait_for("both entries are listed", || {
+        (cluster.ok("cluster losses")["unavailable_entries"] == listed).then_some(())
+    });
+    let intact = cluster.cli(&format!("cluster accept-loss {}", indexes[0] + 1));
+    assert!(intact.err().contains("a copy may exist"), "{}", intact.err());
+    let accepted = cluster.ok(&format!("cluster accept-loss {} {}", indexes[0], indexes[1]));
+    assert_eq!(
+        (&accepted["lost_messages"], &accepted["unavailable_entries"]),
+        (&json!(2), &json!([]))
+    );
+
+    assert_eq!(
+        bodies(&messages(&cluster, "orders")),
+        ["order-0", "order-1", "order-3", "order-4"].into()
+    );
+    assert!(messages(&cluster, "prices").is_empty());
+    check_recovered(&mut cluster, &["orders", "prices"]);
+}
+
+#[test]
+fn a_node_with_a_wrong_state_rebuilds_it() {
+    let mut cluster = start(3, &[]);
+    let (sent, wrong) = (messages(&cluster, "orders"), cluster.follower());
+    cluster.nodes[wrong].stop();
+    let store = StateStore::open(&cluster.nodes[wrong].dir.join("state")).unwrap();
+    let mut batch = store.batch(store.applied().state_hash);
+    // This is the index of all queues.
+    batch.delete_range(&[3], &[4]);
+    store.write(batch, store.applied().position.unwrap()).unwrap();
+    store.flush().unwrap();
+    drop(store);
+
+    cluster.run(wrong);
+    wait_for("the node has started", || cluster.status_of(wrong));
+    wait_for_equal_states(&cluster);
+    assert_eq!(cluster.nodes[wrong].counter("raftmq_state_rebuilds_total"), 1);
+    lead(&cluster, cluster.nodes[wrong].id);
+    assert_eq!(messages(&cluster, "orders"), sent);
+}
+
+#[test]
+fn an_older_copy_of_a_data_directory_rejoins_as_a_learner() {
+    let mut cluster = start(3, &[]);
+    let (node, older) = (cluster.follower(), cluster.dir.path().join("older"));
+    let data = cluster.nodes[node].dir.clone();
+    cluster.nodes[node].stop();
+    copy(&data, &older);
+    let memberships = |cluster: &Cluster| {
+        let mut count = 0;
+        let log = cluster.nodes[cluster.leader()].dir.join("log");
+        inspect(&log, |entry| count += u32::from(entry.kind == FrameKind::Membership)).unwrap();
+        count
+    };
+    let count = memberships(&cluster);
+    cluster.run(node);
+    wait_for("the group has recorded the start", || (memberships(&cluster) > count).then_some(()));
+    client("message send orders order-5", &cluster.nodes[cluster.leader()].client());
+
+    cluster.nodes[node].kill();
+    std::fs::remove_dir_all(&data).unwrap();
+    std::fs::rename(&older, &data).unwrap();
+    cluster.run(node);
+    wait_for("it is rejected", || {
+        cluster.nodes[node].log().contains("is an older copy").then_some(())
+    });
+    let is_replaced =
+        || cluster.nodes.iter().any(|it| it.log().contains("came back with another disk"));
+    wait_for("it has a new identity", || is_replaced().then_some(()));
+    cluster.wait_for_voters(&[1, 2, 3]);
+    wait_for_equal_states(&cluster);
 }

@@ -137,6 +137,14 @@ pub mod task {
         std::thread::sleep(duration);
     }
 
+    /// Blocks this thread until `task` has finished.
+    ///
+    /// # Errors
+    /// The task panicked, or its runtime has ended.
+    pub fn block_on<T>(task: tokio::task::JoinHandle<T>) -> Result<T, tokio::task::JoinError> {
+        futures::executor::block_on(task)
+    }
+
     /// Frees something large on a thread of its own.
     pub fn drop_elsewhere<T: Send + 'static>(large: T) {
         // An error means that there are no threads left, and that it was freed here.

@@ -188,7 +188,7 @@ impl Tables {
     ///
     /// # Panics
     /// Always, with [`DamagedTables`].
-    pub fn give_up(&self, why: &str) -> ! {
+    fn give_up(&self, why: &str) -> ! {
         let mark = self.directory.join(DAMAGED);
         // Without the file the next start would read the damage again, and so on.
         if std::fs::write(&mark, why).is_err() && !mark.exists() {

@@ -335,7 +335,10 @@ pub fn create_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
 
 pub fn hard_link(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()> {
     let (process, from) = locate(from.as_ref())?;
-    let (_, to) = locate(to.as_ref())?;
+    let (other, to) = locate(to.as_ref())?;
+    if other.node_id() != process.node_id() {
+        return Err(io::ErrorKind::CrossesDevices.into());
+    }
     let node = process.disk().find(from)?;
     a_file(&node)?;
     if process.disk().find(to).is_ok() {

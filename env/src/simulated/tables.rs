@@ -128,11 +128,6 @@ impl Tables {
         read(directory).map(drop)
     }
 
-    /// Nothing damages files that are in use here.
-    pub fn give_up(&self, why: &str) -> ! {
-        panic!("the simulated tables are damaged: {why}")
-    }
-
     pub fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
         self.0.memory.read().map.get(key).cloned()
     }

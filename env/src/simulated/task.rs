@@ -72,6 +72,12 @@ pub fn pause(duration: Duration) {
     thread::pass(duration);
 }
 
+pub fn block_on<T>(task: JoinHandle<T>) -> Result<T, tokio::task::JoinError> {
+    thread::until(|| task.is_finished().then_some(()));
+    let result = futures::FutureExt::now_or_never(tokio::task::unconstrained(task));
+    result.expect("the task has finished")
+}
+
 pub fn drop_elsewhere<T>(large: T) {
     drop(large);
 }

@@ -25,9 +25,10 @@
 //! | 0 | 4 | CRC32C of bytes 4..32 and the body |
 //! | 4 | 2 | magic `RM` |
 //! | 6 | 1 | frame version, 1 |
-//! | 7 | 1 | kind: 0 blank, 1 application data, 2 membership |
+//! | 7 | 1 | kind: 0 blank, 1 application data, 2 membership, 3 placeholder |
 //! | 8 | 4 | body length, at most [`BODY_BYTES_MAX`] |
-//! | 12 | 4 | zero |
+//! | 12 | 1 | flags: 1 the entry seals its segment, 2 it ends a recovery and is never applied again |
+//! | 13 | 3 | zero |
 //! | 16 | 8 | term |
 //! | 24 | 8 | log index |
 //! | 32 | … | body |
@@ -58,6 +59,9 @@ const SEGMENT_MAGIC: [u8; 7] = *b"RMQSEG\0";
 const SEGMENT_VERSION: u8 = 1;
 const FRAME_MAGIC: [u8; 2] = *b"RM";
 const FRAME_VERSION: u8 = 1;
+/// The flags of a frame.
+const SEALS: u8 = 1;
+const ORIGIN: u8 = 2;
 const FOOTER_MAGIC: [u8; 4] = *b"RMFT";
 const FOOTER_TAIL_BYTES: usize = 32;
 
@@ -70,6 +74,9 @@ pub enum FrameKind {
     Normal,
     /// A membership.
     Membership,
+    /// No body: it takes the place of an entry that was unavailable when the file was written. It
+    /// is never replicated or applied. The manifest tells whether the entry is lost for good.
+    Placeholder,
 }
 
 /// A frame taken apart. `body` shares the buffer it was read from.
@@ -81,6 +88,8 @@ pub struct Frame {
     pub index: u64,
     /// What the body is.
     pub kind: FrameKind,
+    /// Whether this is the last entry of its segment. The leader decides that.
+    pub seals: bool,
     /// The body.
     pub body: Bytes,
 }
@@ -116,6 +125,12 @@ pub enum FrameError {
         /// The index that should be there.
         index: u64,
     },
+    /// The file holds a placeholder instead of the entry.
+    #[error("entry {index} was unavailable when the file was written")]
+    Placeholder {
+        /// The index of the entry.
+        index: u64,
+    },
     /// The segment is that of another node or group.
     #[error("the segment belongs to another group or node")]
     Foreign,
@@ -134,8 +149,37 @@ pub enum FrameError {
     },
 }
 
-/// Encodes one entry as a frame. `RaftHandle::submit` refuses larger bodies.
+impl Frame {
+    /// Returns the frame that stands in for the unavailable entry at `index`, and its bytes.
+    pub(crate) fn placeholder(index: u64, seals: bool) -> (Self, Bytes) {
+        let kind = FrameKind::Placeholder;
+        let frame = Self { term: 0, index, kind, seals, body: Bytes::new() };
+        (frame, encode(0, index, kind, seals, &[]))
+    }
+}
+
+/// Encodes an entry that does not seal its segment.
 pub fn encode_frame(term: u64, index: u64, kind: FrameKind, body: &[u8]) -> Bytes {
+    encode(term, index, kind, false, body)
+}
+
+/// Encodes one entry as a frame. `RaftHandle::submit` rejects larger bodies.
+pub fn encode(term: u64, index: u64, kind: FrameKind, seals: bool, body: &[u8]) -> Bytes {
+    encode_with(term, index, kind, if seals { SEALS } else { 0 }, body)
+}
+
+/// Encodes the entry with which a recovery ends. A recovery also changes the state outside the log, so a node must
+/// start from a snapshot that covers this entry.
+pub(crate) fn encode_origin(term: u64, index: u64, body: &[u8]) -> Bytes {
+    encode_with(term, index, FrameKind::Normal, SEALS | ORIGIN, body)
+}
+
+/// Returns whether the frame at the start of `bytes` was made by [`encode_origin`].
+pub(crate) fn is_origin(bytes: &[u8]) -> bool {
+    bytes[12] & ORIGIN != 0
+}
+
+fn encode_with(term: u64, index: u64, kind: FrameKind, flags: u8, body: &[u8]) -> Bytes {
     assert!(body.len() <= BODY_BYTES_MAX, "an entry of {} bytes", body.len());
     let mut frame = BytesMut::with_capacity(FRAME_HEADER_BYTES + body.len());
     frame.put_u32_le(0);
@@ -145,9 +189,10 @@ pub fn encode_frame(term: u64, index: u64, kind: FrameKind, body: &[u8]) -> Byte
         FrameKind::Blank => 0,
         FrameKind::Normal => 1,
         FrameKind::Membership => 2,
+        FrameKind::Placeholder => 3,
     });
     frame.put_u32_le(body.len() as u32);
-    frame.put_u32_le(0);
+    frame.put_u32_le(flags.into());
     frame.put_u64_le(term);
     frame.put_u64_le(index);
     frame.put_slice(body);
@@ -165,8 +210,8 @@ pub fn frame_length(bytes: &[u8]) -> Result<usize, FrameError> {
         return Err(FrameError::Short);
     };
     let body_bytes = u32_at(header, 8) as usize;
-    let is_possible = header[7] <= 2
-        && header[12..16] == [0; 4]
+    let is_possible = header[7] <= 3
+        && u32_at(header, 12) <= 1
         // Another one can follow.
         && u64_at(header, 24) < u64::MAX;
     let plausible = header[4..6] == FRAME_MAGIC
@@ -178,6 +223,11 @@ pub fn frame_length(bytes: &[u8]) -> Result<usize, FrameError> {
 /// Term and index in the header of the frame that starts `bytes`; the length must have been checked.
 pub fn frame_position(bytes: &[u8]) -> (u64, u64) {
     (u64_at(bytes, 16), u64_at(bytes, 24))
+}
+
+/// Returns whether the frame that starts `bytes` seals its segment. The length must have been checked.
+pub(super) fn frame_seals(bytes: &[u8]) -> bool {
+    bytes[12] & SEALS != 0
 }
 
 /// The checksum in the header of the frame that starts `bytes`; the length must have been checked.
@@ -233,10 +283,17 @@ pub(super) fn decode_checked_frame(bytes: &mut Bytes) -> Result<Frame, FrameErro
     let kind = match bytes[7] {
         0 => FrameKind::Blank,
         1 => FrameKind::Normal,
-        _ => FrameKind::Membership,
+        2 => FrameKind::Membership,
+        _ => FrameKind::Placeholder,
     };
     let frame = bytes.split_to(length);
-    Ok(Frame { term, index, kind, body: frame.slice(FRAME_HEADER_BYTES..) })
+    Ok(Frame {
+        term,
+        index,
+        kind,
+        seals: frame_seals(&frame),
+        body: frame.slice(FRAME_HEADER_BYTES..),
+    })
 }
 
 /// Who wrote a segment, and where it begins.
@@ -249,9 +306,11 @@ pub(crate) struct SegmentHeader {
 }
 
 impl SegmentHeader {
-    /// Whether one node wrote both segments, for the same group. An id of 0 means: not known yet.
+    /// Returns whether one node wrote both segments, for the same group. A group id of 0 is not
+    /// known yet. Recovery writes the node id 0, because any node may start the recovered group.
     pub(super) fn has_owner_of(&self, other: &Self) -> bool {
-        (self.node_id, self.group_hash) == (other.node_id, other.group_hash)
+        let is_recovered = self.node_id == 0 || other.node_id == 0;
+        (is_recovered || (self.node_id, self.group_hash) == (other.node_id, other.group_hash))
             && (self.group_id == other.group_id || self.group_id == 0 || other.group_id == 0)
     }
 
@@ -384,24 +443,35 @@ pub(super) fn later_frame_follows(bytes: &Bytes, expected_index: u64) -> bool {
     false
 }
 
-/// The index of the last intact frame after the damaged one that begins `bytes`, and should have been the frame of
-/// `expected_index`. Does not believe the length of the damaged one.
-pub(super) fn last_intact_index(bytes: &Bytes, expected_index: u64) -> Option<u64> {
-    let (mut at, mut last) = (1, None);
-    while at + FRAME_HEADER_BYTES <= bytes.len() {
-        let (_, index) = frame_position(&bytes[at..]);
-        // Every entry in between takes at least a header.
-        let is_later = index > last.unwrap_or(expected_index)
-            && index - expected_index <= (at / FRAME_HEADER_BYTES) as u64;
-        match frame_length(&bytes[at..]) {
-            Ok(length) if is_later && is_intact(&bytes.slice(at..)) => {
-                last = Some(index);
-                at += length;
-            }
-            _ => at += 1,
-        }
+/// Returns every intact frame in `bytes`, which begin with the frame of `first_index`, and skips
+/// the corrupt ones. Placeholders are returned like entries.
+pub(crate) fn salvage(bytes: &Bytes, first_index: u64) -> Vec<(Frame, Bytes)> {
+    let intact_at = |at: usize, indexes: std::ops::RangeInclusive<u64>| {
+        let mut rest = bytes.slice(at.min(bytes.len())..);
+        let length = frame_length(&rest).ok()?;
+        // The index is compared first: a body can be full of forged frames, and each checksum
+        // reads a whole one.
+        indexes.contains(&frame_position(&rest).1).then_some(())?;
+        Some((at, decode_frame(&mut rest).ok()?, length))
+    };
+    let (mut frames, mut at, mut next) = (Vec::new(), 0, first_index);
+    loop {
+        let after = next.saturating_add(1);
+        // The length of a corrupt frame is trusted if the next entry follows it. Otherwise a frame
+        // inside its body could be taken for an entry.
+        let by_length = || intact_at(at + frame_length(&bytes[at..]).ok()?, after..=after);
+        let by_search = || {
+            (at + 1..bytes.len()).find_map(|start| {
+                let last = next.saturating_add(((start - at) / FRAME_HEADER_BYTES) as u64);
+                bytes.get(start + 4..start + 6).filter(|magic| *magic == FRAME_MAGIC)?;
+                intact_at(start, after..=last)
+            })
+        };
+        let found = intact_at(at, next..=next).or_else(by_length).or_else(by_search);
+        let Some((start, frame, length)) = found else { return frames };
+        (at, next) = (start + length, frame.index + 1);
+        frames.push((frame, bytes.slice(start..at)));
     }
-    last
 }
 
 /// Whether a page of the frame that begins `bytes`, at `offset` of its file, is empty.

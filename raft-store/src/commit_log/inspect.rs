@@ -2,7 +2,6 @@
 //!
 //! For operators and tests; `recovery` decides what a node makes of the same bytes.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
@@ -13,6 +12,8 @@ use bytes::Bytes;
 use super::Identity;
 use super::OpenError;
 use super::format;
+use super::format::FRAME_HEADER_BYTES;
+use super::format::Frame;
 use super::format::FrameError;
 use super::format::FrameKind;
 use super::format::HeaderError;
@@ -24,7 +25,6 @@ use super::meta::Meta;
 use super::recovery;
 use super::segment;
 use raftmq_env::fs::File;
-use raftmq_env::fs::FileExt;
 
 /// What nobody can tell without the file that has the vote.
 const META_LOST: &str = "missing or damaged. It tells where the log ends: without it, the newest messages may be lost, too";
@@ -48,16 +48,16 @@ pub struct Inspected {
     pub crc32c: u32,
 }
 
-/// Where a segment stops being readable before its end.
+/// A part of a segment that cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
     /// The segment file.
     pub path: PathBuf,
     /// The first byte that belongs to no frame.
     pub offset: u64,
-    /// Bytes from there to the end.
-    pub rest_bytes: u64,
-    /// The entries from there to the end of the segment, also intact ones. Empty if nothing tells that there are any.
+    /// The bytes from there to the next intact entry, or to the end.
+    pub corrupt_bytes: u64,
+    /// The entries that these bytes held. Empty if no later entry or segment shows how many they were.
     pub entries: Range<u64>,
     /// What was found there.
     pub what: String,
@@ -87,76 +87,86 @@ pub(crate) fn newest_header(directory: &Path) -> io::Result<Option<SegmentHeader
     Ok(None)
 }
 
-/// Calls `visit` with each entry of the log in `directory`, in order, and returns where segments end too
-/// early: in an unfinished last write, in damage, or before the next segment begins. Segments of another node or group
-/// count as damage, too.
+/// Returns the header that the segments in `directory` should have, as the file with the vote and the newest segment say.
+fn own_header(directory: &Path) -> io::Result<Option<SegmentHeader>> {
+    let group_id = identity(directory).map_err(unreadable)?.map_or(0, |it| it.group_id);
+    Ok(newest_header(directory)?.map(|newest| SegmentHeader { group_id, ..newest }))
+}
+
+/// Returns the segment files in `directory` that do not belong to another node or group, oldest first.
+pub(crate) fn own_files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
+    let (own, mut files) = (own_header(directory)?, Vec::new());
+    for (first_index, path) in segment::files(directory)? {
+        if check_header(&path, own)?.is_none() {
+            files.push((first_index, path));
+        }
+    }
+    Ok(files)
+}
+
+/// Calls `visit` with each intact entry of the log in `directory`, in order, and returns the gaps between them and an
+/// unfinished last write. Segments of another node or group count as damage, too.
 ///
 /// # Errors
 /// A file cannot be read, or is of another version ([`io::ErrorKind::Unsupported`]).
 pub fn inspect(directory: &Path, mut visit: impl FnMut(Inspected)) -> io::Result<Vec<Damage>> {
     let paths = segment::files(directory)?;
-    let mut damages = missing_files(directory, paths.first(), paths.last())?;
-    // As the file with the vote says, and the newest segment.
-    let group_id = identity(directory).map_err(unreadable)?.map_or(0, |it| it.group_id);
-    let own = newest_header(directory)?.map(|newest| SegmentHeader { group_id, ..newest });
+    let mut damages = missing_files(directory, paths.last())?;
+    let own = own_header(directory)?;
     for (number, (first_index, path)) in paths.iter().enumerate() {
         damages.extend(check_header(path, own)?);
-        let mut next_index = *first_index;
-        let damage = segment_frames(path, &mut |entry| {
+        let (mut next_index, mut offset, mut gaps) =
+            (*first_index, SEGMENT_HEADER_BYTES, Vec::new());
+        let (end, error) = segment_frames(path, &mut |entry| {
+            if entry.index > next_index {
+                gaps.push((offset..entry.offset, next_index..entry.index));
+            }
             next_index = entry.index + 1;
+            offset = entry.offset + (FRAME_HEADER_BYTES + entry.body.len()) as u64;
             visit(entry);
         })?;
-        let next = paths.get(number + 1);
-        // After the last entry comes the footer, which is made again when it is damaged.
-        let damage = damage.filter(|_| next.is_none_or(|(next, _)| *next != next_index));
-        let damage = damage.map(|damage| {
-            let end = next.map(|(next, _)| *next).or_else(|| end_after(&damage, next_index));
-            Damage { entries: next_index..end.unwrap_or(next_index), ..damage }
-        });
-        let missing = next.filter(|(next, _)| *next != next_index);
-        let missing = missing.map(|(next, _)| Damage {
+        match paths.get(number + 1) {
+            Some((next, _)) if *next != next_index => gaps.push((offset..end, next_index..*next)),
+            None if offset < end => gaps.push((offset..end, next_index..next_index)),
+            // After the last entry comes the footer, which is made again when it is damaged.
+            _ => (),
+        }
+        damages.extend(gaps.into_iter().map(|(bytes, entries)| Damage {
             path: path.clone(),
-            offset: 0,
-            rest_bytes: 0,
-            entries: next_index..*next,
-            what: format!("entries {next_index} to {} are missing", next - 1),
-        });
-        damages.extend(damage.or(missing));
+            offset: bytes.start,
+            corrupt_bytes: bytes.end.saturating_sub(bytes.start),
+            what: match &error {
+                Some((offset, error)) if *offset == bytes.start => error.clone(),
+                _ => format!(
+                    "entries {} to {} are missing",
+                    entries.start,
+                    entries.end.saturating_sub(1)
+                ),
+            },
+            entries,
+        }));
     }
     Ok(damages)
 }
 
-/// The index after the last intact entry that follows `damage`, which is in the entry at `index`.
-fn end_after(damage: &Damage, index: u64) -> Option<u64> {
-    let mut rest = vec![0; damage.rest_bytes as usize];
-    File::open(&damage.path).ok()?.read_exact_at(&mut rest, damage.offset).ok()?;
-    Some(format::last_intact_index(&rest.into(), index)? + 1)
-}
-
-/// What the log should have: the file with the vote, and the segments that it names.
-fn missing_files(
-    directory: &Path,
-    first: Option<&(u64, PathBuf)>,
-    last: Option<&(u64, PathBuf)>,
-) -> io::Result<Vec<Damage>> {
-    let damage = |path, what| Damage { path, offset: 0, rest_bytes: 0, entries: 0..0, what };
-    let gone = |index: u64| Damage {
-        // Nothing tells where the newest one ended.
-        entries: index..first.map_or(index, |(first, _)| index.max(*first)),
-        ..damage(directory.join(segment::file_name(index)), "the file is missing".to_owned())
+/// Reports a missing or corrupt file with the vote, and a missing newest segment.
+fn missing_files(directory: &Path, last: Option<&(u64, PathBuf)>) -> io::Result<Vec<Damage>> {
+    let damage = |path, what: &str| {
+        vec![Damage { path, offset: 0, corrupt_bytes: 0, entries: 0..0, what: what.to_owned() }]
     };
-    let path = directory.join(super::meta::FILE_NAME);
-    let segments = match Meta::load(directory) {
-        Ok(Some(meta)) => meta.segments,
-        Ok(None) if first.is_none() => None,
-        Ok(None) | Err(OpenError::Lost(_)) => return Ok(vec![damage(path, META_LOST.to_owned())]),
-        Err(error) => return Err(unreadable(error)),
-    };
-    let Some((oldest, newest)) = segments else { return Ok(Vec::new()) };
-    let oldest = (first.is_none_or(|(first, _)| *first > oldest)).then_some(oldest);
-    let newest = (last.is_none_or(|(last, _)| *last < newest)).then_some(newest);
-    let files: BTreeSet<u64> = oldest.into_iter().chain(newest).collect();
-    Ok(files.into_iter().map(gone).collect())
+    match Meta::load(directory) {
+        Ok(Some(Meta { newest_segment: Some(newest), .. }))
+            if last.is_none_or(|(last, _)| *last < newest) =>
+        {
+            Ok(damage(directory.join(segment::file_name(newest)), "the file is missing"))
+        }
+        Ok(Some(_)) => Ok(Vec::new()),
+        Ok(None) if last.is_none() => Ok(Vec::new()),
+        Ok(None) | Err(OpenError::Lost(_)) => {
+            Ok(damage(directory.join(super::meta::FILE_NAME), META_LOST))
+        }
+        Err(error) => Err(unreadable(error)),
+    }
 }
 
 /// The disk's error, or one for a file of another version.
@@ -176,46 +186,51 @@ fn check_header(path: &Path, own: Option<SegmentHeader>) -> io::Result<Option<Da
         }
         (Ok(Ok(header)), Some(own)) if !header.has_owner_of(&own) => {
             let what = FrameError::Foreign.to_string();
-            Ok(Some(Damage { path, offset: 0, rest_bytes: 0, entries: 0..0, what }))
+            Ok(Some(Damage { path, offset: 0, corrupt_bytes: 0, entries: 0..0, what }))
         }
         _ => Ok(None),
     }
 }
 
-fn segment_frames(path: &Path, visit: &mut impl FnMut(Inspected)) -> io::Result<Option<Damage>> {
+/// Visits the intact entries of a segment. Returns the offset at which its frames end, and the offset and the cause of
+/// the first error.
+fn segment_frames(
+    path: &Path,
+    visit: &mut impl FnMut(Inspected),
+) -> io::Result<(u64, Option<(u64, String)>)> {
     let file = File::open(path)?;
     let length = file.metadata()?.len();
     let footer = segment::read_footer(&file, length).unwrap_or_default();
     let end = footer.map_or(length, |footer| footer.frames_end);
+    let mut visit = |offset, (frame, raw): (Frame, Bytes)| {
+        let Frame { term, index, kind, body, .. } = frame;
+        if kind != FrameKind::Placeholder {
+            visit(Inspected {
+                path: path.to_owned(),
+                offset,
+                term,
+                index,
+                kind,
+                body,
+                crc32c: format::frame_checksum(&raw),
+            });
+        }
+    };
     let mut frames = FrameReader::new(&file, SEGMENT_HEADER_BYTES.min(end), end);
     loop {
         let offset = frames.offset;
-        let (frame, raw) = match frames.next() {
-            Ok(Some(next)) => next,
-            Ok(None) => return Ok(None),
+        match frames.next() {
+            Ok(Some(frame)) => visit(offset, frame),
+            Ok(None) => return Ok((end, None)),
             Err(NextFrameError::Frame(FrameError::OtherVersion { version })) => {
                 return Err(unreadable(OpenError::OtherVersion { path: path.to_owned(), version }));
             }
             // Also what the disk cannot read: the rest may be all that is left of a group.
             Err(error) => {
-                let (path, what) = (path.to_owned(), error.to_string());
-                return Ok(Some(Damage {
-                    path,
-                    offset,
-                    rest_bytes: length - offset,
-                    entries: 0..0,
-                    what,
-                }));
+                let salvaged = segment::salvage_with_offsets(path).unwrap_or_default().into_iter();
+                salvaged.filter(|(at, _)| *at > offset).for_each(|(at, frame)| visit(at, frame));
+                return Ok((end, Some((offset, error.to_string()))));
             }
-        };
-        visit(Inspected {
-            path: path.to_owned(),
-            offset,
-            term: frame.term,
-            index: frame.index,
-            kind: frame.kind,
-            body: frame.body,
-            crc32c: format::frame_checksum(&raw),
-        });
+        }
     }
 }

@@ -18,9 +18,7 @@
 //! | 48 | 8 | volume id |
 //! | 56 | 8 | group id; 0: not known yet |
 //! | 64 | 8 | first index of the newest segment |
-//! | 72 | 8 | first missing index |
-//! | 80 | 8 | index after the last missing one; 0: none is missing |
-//! | 88 | 8 | first index of the oldest segment |
+//! | 72 | 8 | epoch of the volume |
 //! | 100 | 4 | CRC32C of bytes 0..100 |
 //!
 //! Magic, version and the checksum at the end keep their places in every version, so that another version of the
@@ -57,12 +55,8 @@ pub(super) struct Meta {
     pub(super) purged: Option<LogPosition>,
     /// With volume id 0 if there is no file.
     pub(super) identity: Identity,
-    /// Entries that this log lacks in front of `purged`, as first index and index after the last. The node
-    /// fetches them from a peer before it joins its group.
-    pub(super) missing: Option<(u64, u64)>,
-    /// First indexes of the oldest and the newest segment, unless the log is empty. Their files must be there. A lost
-    /// oldest one stays noted until its entries are fetched.
-    pub(super) segments: Option<(u64, u64)>,
+    /// The first index of the newest segment, unless the log is empty. Its file must exist.
+    pub(super) newest_segment: Option<u64>,
 }
 
 impl Meta {
@@ -106,15 +100,11 @@ impl Meta {
         }
         bytes[48..56].copy_from_slice(&self.identity.volume_id.to_le_bytes());
         bytes[56..64].copy_from_slice(&self.identity.group_id.to_le_bytes());
-        if let Some((oldest, newest)) = self.segments {
+        if let Some(newest) = self.newest_segment {
             bytes[8] |= 16;
             bytes[64..72].copy_from_slice(&newest.to_le_bytes());
-            bytes[88..96].copy_from_slice(&oldest.to_le_bytes());
         }
-        if let Some((first, next)) = self.missing {
-            bytes[72..80].copy_from_slice(&first.to_le_bytes());
-            bytes[80..88].copy_from_slice(&next.to_le_bytes());
-        }
+        bytes[72..80].copy_from_slice(&self.identity.epoch.to_le_bytes());
         let checksum = crc32c::crc32c(&bytes[..CHECKSUM_AT]);
         bytes[CHECKSUM_AT..].copy_from_slice(&checksum.to_le_bytes());
         bytes
@@ -139,9 +129,9 @@ impl Meta {
                 group_id: number(56),
                 is_member: flags & 8 != 0,
                 has_others: flags & 32 != 0,
+                epoch: number(72),
             },
-            missing: (number(80) > 0).then(|| (number(72), number(80))),
-            segments: (flags & 16 != 0).then(|| (number(88), number(64))),
+            newest_segment: (flags & 16 != 0).then(|| number(64)),
         }
     }
 
@@ -193,9 +183,14 @@ mod tests {
         let meta = Meta {
             vote: Some(VoteRecord { term: 7, node_id: 2, committed: true }),
             purged: Some(LogPosition { term: 6, index: 41 }),
-            identity: Identity { volume_id: 11, group_id: 12, is_member: true, has_others: true },
-            missing: Some((13, 14)),
-            segments: Some((14, 15)),
+            identity: Identity {
+                volume_id: 11,
+                group_id: 12,
+                is_member: true,
+                has_others: true,
+                epoch: 13,
+            },
+            newest_segment: Some(14),
         };
         meta.store(directory.path()).unwrap();
         assert_eq!(Meta::load(directory.path()).unwrap(), Some(meta));

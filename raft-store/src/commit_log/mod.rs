@@ -8,10 +8,12 @@
 //!        segment   segment   segment   segment   segment (active)
 //! ```
 //!
-//! Invariants: entries are consecutive; an entry is readable as soon as `append` returned and durable
-//! when its callback ran; `raft_first` moves by purge and snapshot install, `message_first` only by
-//! retention (`delete_before`) and by entries that are fetched from a peer. Open files, memory and the time
-//! of a start do not grow with the number of segments.
+//! Invariants: appended entries are consecutive. An entry is readable as soon as `append` has returned, and durable when
+//! its callback has run. A file ends after an entry that seals its segment, so all replicas cut at the same indexes. Open
+//! files, memory and the time of a start do not grow with the number of segments.
+//!
+//! The log only knows which files it has. They can have gaps, for example after a snapshot was installed. The manifest
+//! says what should be there, and `segments` fetches it.
 //!
 //! Not here: Raft's rules (`log_store` adapts this to openraft), topics, what is in a body.
 
@@ -19,7 +21,6 @@ pub mod format;
 mod frames;
 pub mod inspect;
 mod meta;
-mod missing;
 mod read;
 mod recovery;
 pub(crate) mod segment;
@@ -34,31 +35,28 @@ use std::collections::VecDeque;
 use std::io;
 use std::num::NonZeroUsize;
 use std::ops::Range;
-use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
-use std::time::SystemTime;
 
 use bytes::Bytes;
 use lru::LruCache;
 use raftmq_env::sync::Mutex;
 use raftmq_env::sync::RwLock;
 use tokio::sync::Semaphore;
-use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 use tokio::sync::watch;
 
 use self::format::SegmentHeader;
 use self::meta::Meta;
-pub(crate) use self::recovery::claim;
+pub(crate) use self::recovery::DAMAGED;
+pub(crate) use self::recovery::adopt;
 pub use self::segment::ReadError;
 use self::segment::Segment;
-pub(crate) use self::staged::StagedLog;
+pub(crate) use self::staged::StagedSegment;
 use self::synced::SyncedFile;
-pub use self::view::ClosedSegment;
 use self::view::View;
 use self::waits::Waits;
 use self::writer::Change;
@@ -69,16 +67,11 @@ use crate::files::with_path;
 use crate::files::with_room;
 use raftmq_env::time::Instant;
 
-/// In a directory with staged segments: the log has made room for them, and some of them may be there.
-pub(crate) const CLEARED: &str = "cleared";
-
 /// Bytes that may wait for the disk. More, and appends wait: memory is bounded, and a leader whose
 /// disk hangs takes no more.
 const UNFLUSHED_BYTES_MAX: usize = 64 << 20;
 /// Closed segments kept open for reading. Each takes a file descriptor and some 16 KiB of marks.
 const OPEN_SEGMENTS_MAX: NonZeroUsize = NonZeroUsize::new(64).expect("not zero");
-/// Reports of damage that can wait for a repair. The next reader reports the rest again.
-const DAMAGES_MAX: usize = 16;
 /// Segments that are deleted while appends wait.
 const DELETED_AT_ONCE: usize = 8;
 /// Unit of the semaphore behind [`UNFLUSHED_BYTES_MAX`].
@@ -136,6 +129,8 @@ pub struct Identity {
     pub is_member: bool,
     /// Whether its group has other nodes, which hold the same entries.
     pub has_others: bool,
+    /// Rises after each restart, and hourly. The membership records it, which exposes an older copy of the volume.
+    pub epoch: u64,
 }
 
 impl Identity {
@@ -157,8 +152,6 @@ pub struct LogConfig {
     pub node_id: u64,
     /// Hash of cluster and group; a segment of another group is refused.
     pub group_hash: u64,
-    /// Size at which a segment is closed.
-    pub segment_bytes: u64,
     /// When an append counts as done.
     pub flush: FlushMode,
     /// Whether other nodes hold the same entries, as far as it is configured: see [`CommitLog::can_rejoin`].
@@ -182,7 +175,6 @@ impl LogConfig {
             directory: directory.into(),
             node_id: 1,
             group_hash: 7,
-            segment_bytes: 4 << 10,
             flush: FlushMode::Sync,
             can_rejoin: true,
             on_fatal: Arc::new(|error| panic!("{error}")),
@@ -271,8 +263,6 @@ struct Shared {
     open: Mutex<LruCache<u64, Arc<Segment>>>,
     /// Whole segments that were found without an intact footer, by first index. The writer makes it again.
     without_footer: Mutex<BTreeSet<u64>>,
-    /// See [`CommitLog::damages`].
-    damages: Mutex<Option<mpsc::Sender<ReadError>>>,
     /// See [`CommitLog::may_lack_end`].
     may_lack_end: Arc<AtomicBool>,
     /// See [`CommitLog::waits_for_room`].
@@ -306,7 +296,6 @@ impl CommitLog {
             written_next: AtomicU64::new(written_next),
             open: Mutex::new(LruCache::new(OPEN_SEGMENTS_MAX)),
             without_footer: Mutex::default(),
-            damages: Mutex::default(),
             may_lack_end: Arc::new(AtomicBool::new(may_lack_end)),
             waits_for_room: AtomicBool::new(false),
             config,
@@ -321,6 +310,7 @@ impl CommitLog {
         };
         let last = last.max(meta.purged);
         shared.view.write().last = last;
+        shared.note_written_before(last.map_or(0, |last| last.index + 1));
         let (operations, queue) = raftmq_env::task::queue(writer::QUEUE_LENGTH);
         queue.start("log-writer", Writer::new(shared.clone())?)?;
         Ok(Self {
@@ -373,6 +363,11 @@ impl CommitLog {
         raftmq_env::task::spawn_blocking(note).await.map_err(io::Error::other)?
     }
 
+    /// Raises the epoch of the volume durably.
+    pub(crate) async fn raise_epoch(&self) -> io::Result<()> {
+        self.change_meta(|meta| meta.identity.epoch += 1).await
+    }
+
     /// Makes `identity` durable.
     ///
     /// # Errors
@@ -412,7 +407,7 @@ impl CommitLog {
     /// Bytes of all segments on disk.
     pub fn disk_bytes(&self) -> u64 {
         let view = self.shared.view.read();
-        let closed: u64 = view.closed.values().map(|segment| segment.bytes).sum();
+        let closed: u64 = view.closed.values().sum();
         closed + view.active.as_ref().map_or(0, |active| active.frames_end())
     }
 
@@ -449,16 +444,9 @@ impl CommitLog {
         self.perform(Change::Flush).await
     }
 
-    /// Closed segments and where each ends (index after its last entry), oldest first.
-    pub fn closed_segments(&self) -> Vec<(Range<u64>, ClosedSegment)> {
+    /// Returns the index ranges of the closed files, oldest first. A range includes a gap that follows its file.
+    pub fn closed_segments(&self) -> Vec<Range<u64>> {
         self.shared.view.read().closed_ranges().collect()
-    }
-
-    /// The damage that any reader finds from now on. Only the last caller gets it.
-    pub(crate) fn damages(&self) -> mpsc::Receiver<ReadError> {
-        let (sender, damages) = mpsc::channel(DAMAGES_MAX);
-        *self.shared.damages.lock() = Some(sender);
-        damages
     }
 
     /// Makes `vote` durable.
@@ -537,6 +525,10 @@ impl CommitLog {
     /// The log is failing.
     pub async fn truncate_after(&self, index: Option<u64>) -> io::Result<()> {
         let from_index = index.map_or(0, |index| index + 1);
+        assert!(
+            from_index >= self.raft_first(),
+            "a truncation at {from_index} would drop purged entries"
+        );
         if self.last().is_none_or(|last| last.index < from_index) {
             return Ok(());
         }
@@ -570,27 +562,17 @@ impl CommitLog {
         self.change_meta(|meta| meta.purged = meta.purged.max(Some(position))).await
     }
 
-    /// Makes the log end at `position`, up to which Raft needs no entries any more. Keeps the entries `keep`
-    /// and takes over the segments in the directory `staged`, if any, by renaming them.
-    ///
-    /// Can be repeated after a crash.
+    /// Continues the log after `position`, which a snapshot covers. If the log does not have that entry, it drops its
+    /// entries from `keep_before` on, and has a gap. It can be repeated after a crash.
     ///
     /// # Errors
     /// The log is failing.
-    pub(crate) async fn restart_after(
+    pub(crate) async fn reset_after(
         &self,
         position: LogPosition,
-        keep: Range<u64>,
-        staged: Option<PathBuf>,
+        keep_before: u64,
     ) -> io::Result<()> {
         if self.position(position.index).is_ok_and(|own| own == position) {
-            // The log continues after `position` with entries that are as good. Only older ones are new, and after a
-            // crash on the way some of them are there.
-            let first = self.message_first();
-            // With fewer than it kept, retention has gone on meanwhile, and has no use for older ones.
-            if let Some(staged) = staged.filter(|_| keep.is_empty() || first <= keep.start) {
-                self.perform(Change::TakeOver { staged, end: first }).await?;
-            }
             return self.purge(position).await;
         }
         {
@@ -599,53 +581,73 @@ impl CommitLog {
             view.tail_bytes = 0;
             view.last = Some(position);
         }
-        self.perform(Change::Restart { position, keep, staged }).await?;
+        self.perform(Change::Reset { position, keep_before }).await?;
         self.flushed_next.send_replace(position.index + 1);
         Ok(())
     }
 
-    /// Moves the closed segments in the directory `staged` into the log, in place of those that begin with the
-    /// same entries. If they replace the damaged one that begins with the entry `damaged`, those after it stay: the log
-    /// may have gone on, and a segment with a part of their entries would hide the rest.
+    /// Moves the start of Raft's part of the log to the entry after `position`, even backwards.
     ///
     /// # Errors
     /// The log is failing.
-    pub(crate) async fn take_over(&self, staged: PathBuf, damaged: Option<u64>) -> io::Result<()> {
-        let range = damaged.and_then(|first| self.shared.view.read().closed_range_of(first));
-        let end = range.map_or(u64::MAX, |range| range.end);
-        self.perform(Change::TakeOver { staged, end }).await
+    pub(crate) async fn begin_after(&self, position: Option<LogPosition>) -> io::Result<()> {
+        self.change_meta(|meta| meta.purged = position).await
     }
 
-    /// Closes the segment at `path` if it is the active one, so that it can be replaced.
+    /// Takes a new volume id, because the log has lost entries that this node acknowledged. The node must then join
+    /// its group again as a learner.
     ///
     /// # Errors
     /// The log is failing.
-    pub(crate) async fn close_segment(&self, path: &Path) -> io::Result<()> {
-        match segment::index_in_name(path) {
-            Some(first_index) => self.perform(Change::Close { first_index }).await,
-            None => Ok(()),
-        }
+    pub(crate) async fn give_up_identity(&self) -> io::Result<()> {
+        metrics::counter!("raftmq_log_lost_total").increment(1);
+        self.change_meta(|meta| {
+            meta.identity.volume_id = rand::random();
+            meta.identity.is_member = false;
+        })
+        .await
     }
 
-    /// The entries that belong into the closed segment at `path`.
-    pub(crate) fn segment_range(&self, path: &Path) -> Option<Range<u64>> {
-        self.shared.view.read().closed_range_of(segment::index_in_name(path)?)
+    /// Returns whether a closed file begins with `first_index`.
+    pub(crate) fn has_file(&self, first_index: u64) -> bool {
+        self.shared.view.read().closed.contains_key(&first_index)
     }
 
-    /// When the segment that holds `index` was closed; now if it is still active.
-    pub(crate) fn closed_at(&self, index: u64) -> SystemTime {
+    /// Returns the first index of the first file that begins after `index`.
+    pub(crate) fn file_after(&self, index: u64) -> Option<u64> {
+        self.shared.view.read().file_after(index)
+    }
+
+    /// Returns the entries that a file which replaces the one with `index` must hold, including gaps on both sides of
+    /// `index`. It closes the file if it is the active one.
+    ///
+    /// # Errors
+    /// The log is failing.
+    pub(crate) async fn prepare_replacement(&self, index: u64) -> io::Result<Range<u64>> {
+        self.perform(Change::Close { index }).await?;
+        // This is read first. If the writer has gone on since, it has created a file.
+        let written_next = self.shared.written_next.load(Ordering::Acquire);
         let view = self.shared.view.read();
-        let closed = view.closed_range_of(index).and_then(|range| view.closed.get(&range.start));
-        closed.map_or_else(raftmq_env::time::wall, |segment| segment.closed_at)
+        let start = view.closed.range(..=index).next_back().map_or(0, |(first, _)| *first);
+        Ok(start..view.file_after(index).unwrap_or(written_next))
     }
 
-    /// A place in `directory` for entries that arrive from a peer.
+    /// Creates a file for the entries from `first_index` on in `directory`, for [`Self::insert`].
+    pub(crate) fn stage(
+        &self,
+        directory: &std::path::Path,
+        first_index: u64,
+    ) -> io::Result<StagedSegment> {
+        let header = self.shared.config.header(first_index, self.identity().group_id);
+        StagedSegment::create(directory, header)
+    }
+
+    /// Moves the finished file at `path` into the log, replacing the one that begins with the same entry.
     ///
     /// # Errors
-    /// The disk's.
-    pub(crate) fn staged(&self, directory: PathBuf) -> io::Result<StagedLog> {
-        let config = LogConfig { directory, ..self.shared.config.clone() };
-        StagedLog::open(config, self.identity().group_id)
+    /// The log is failing.
+    pub(crate) async fn insert(&self, path: PathBuf) -> io::Result<()> {
+        self.perform(Change::Insert { path }).await
     }
 
     /// Deletes closed segments that end before `index` (exclusive).
@@ -653,12 +655,11 @@ impl CommitLog {
     /// # Errors
     /// The log is failing.
     pub async fn delete_before(&self, index: u64) -> io::Result<()> {
+        // A snapshot covers the purged entries, so they have been applied.
+        assert!(index <= self.raft_first(), "entries before {index} are not purged yet");
         let ends: Vec<u64> = {
             let view = self.shared.view.read();
-            view.closed_ranges()
-                .map(|(range, _)| range.end)
-                .take_while(|end| *end <= index)
-                .collect()
+            view.closed_ranges().map(|range| range.end).take_while(|end| *end <= index).collect()
         };
         for index in ends.chunks(DELETED_AT_ONCE).filter_map(<[u64]>::last).copied() {
             self.perform(Change::DeleteBefore { index }).await?;
@@ -704,13 +705,9 @@ impl Shared {
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::FileExt;
-
-    use futures::StreamExt;
-    use raftmq_proto::raftmq as wire;
+    use std::path::Path;
 
     use super::*;
-    use crate::network::read_log;
-    use crate::snapshot::SnapshotDirectory;
 
     const ENTRIES: u64 = 60;
 
@@ -721,7 +718,8 @@ mod tests {
     async fn open_with_entries(directory: &Path) -> CommitLog {
         let log = open(directory);
         for index in 0..ENTRIES {
-            let frame = format::encode_frame(1, index, format::FrameKind::Normal, &[1; 500]);
+            let frame =
+                format::encode(1, index, format::FrameKind::Normal, index % 8 == 7, &[1; 500]);
             let frames = vec![(LogPosition { term: 1, index }, frame)];
             log.append(frames, |result| result.unwrap()).await.unwrap();
         }
@@ -787,46 +785,19 @@ mod tests {
         assert_eq!(log.read_neighbours(&wanted), [first]);
     }
 
-    /// Raft's threads take the requests of other nodes, and must not wait for the disk.
-    #[test]
-    fn a_request_for_entries_reads_nothing_on_the_thread_that_takes_it() {
-        let directory = tempfile::tempdir().unwrap();
-        let mut runtime = tokio::runtime::Builder::new_current_thread();
-        let runtime = runtime.max_blocking_threads(1).enable_all().build().unwrap();
-        runtime.block_on(async {
-            drop(open_with_entries(directory.path()).await);
-            let log = open(directory.path());
-            let snapshots = SnapshotDirectory::open(directory.path().join("snapshots")).unwrap();
-            let following = Some(wire::LogId { term: 1, index: 9 });
-            let request = wire::ReadLogRequest { first_index: 0, next_index: 9, following };
-
-            let (busy, free) = std::sync::mpsc::channel::<()>();
-            let waiting = tokio::task::spawn_blocking(move || free.recv());
-            let before = log.shared.open.lock().len();
-            let chunks = read_log(&log, &snapshots, Arc::default(), None, request);
-            assert_eq!(log.shared.open.lock().len(), before);
-            drop(busy);
-            assert!(waiting.await.unwrap().is_err());
-            let chunks: Vec<_> = chunks.collect().await;
-            assert!(!chunks.is_empty() && chunks.iter().all(Result::is_ok));
-        });
-    }
-
     #[tokio::test]
     async fn what_precedes_a_damaged_entry_can_be_read() {
         let directory = tempfile::tempdir().unwrap();
         drop(open_with_entries(directory.path()).await);
         let log = open(directory.path());
-        let damaged = log.closed_segments()[1].0.start;
+        let damaged = log.closed_segments()[1].start;
         let path = directory.path().join(segment::file_name(damaged));
         let mut bytes = std::fs::read(&path).unwrap();
         bytes[200] ^= 1;
         std::fs::write(&path, bytes).unwrap();
         let read = |first| log.read_range(first, ENTRIES, usize::MAX);
-        let mut damages = log.damages();
         assert_eq!(read(0).unwrap().len() as u64, damaged);
         assert!(matches!(read(damaged), Err(ReadError::Corrupt { .. })));
-        assert!(matches!(damages.try_recv(), Ok(ReadError::Corrupt { .. })));
     }
 
     /// Only damage is repaired. After any other error the leader ends, since a follower needs the entry.
@@ -842,7 +813,7 @@ mod tests {
         let is_damaged =
             |index| matches!(log.read_range(index, ENTRIES, 1), Err(ReadError::Corrupt { .. }));
 
-        let closed = log.closed_segments()[1].0.start;
+        let closed = log.closed_segments()[1].start;
         log.read(closed).unwrap();
         file(closed).set_len(100).unwrap();
         assert!(is_damaged(closed), "the file is cut off");
@@ -853,33 +824,13 @@ mod tests {
         assert!(is_damaged(active + 1), "the entry before it seems to end after the file");
     }
 
-    /// The group went on without this node, which has taken the tables of another one.
-    #[tokio::test]
-    async fn a_lost_beginning_stays_missing_when_the_log_goes_on_later() {
-        let directory = tempfile::tempdir().unwrap();
-        drop(open_with_entries(directory.path()).await);
-        std::fs::remove_file(directory.path().join(segment::file_name(0))).unwrap();
-        let log = open(directory.path());
-        let first = log.message_first();
-        let applied = LogPosition { term: 2, index: ENTRIES + 9 };
-        log.expect(applied).await.unwrap();
-        log.go_on_after(applied).await.unwrap();
-        drop(log);
-
-        let log = open(directory.path());
-        assert_eq!(log.missing(), Some(0..first));
-        log.note_complete(0..first).await.unwrap();
-        assert_eq!(log.missing(), Some(ENTRIES..ENTRIES + 10));
-    }
-
     /// The first entry after the lost ones was replaced, or was not on the disk when the power went.
     #[tokio::test]
     async fn a_log_opens_that_ends_with_lost_entries_and_an_empty_segment() {
         let directory = tempfile::tempdir().unwrap();
         let log = open_with_entries(directory.path()).await;
         let applied = LogPosition { term: 1, index: ENTRIES + 9 };
-        log.expect(applied).await.unwrap();
-        log.go_on_after(applied).await.unwrap();
+        log.reset_after(applied, ENTRIES).await.unwrap();
         let next = LogPosition { term: 1, index: applied.index + 1 };
         let frame = format::encode_frame(next.term, next.index, format::FrameKind::Blank, &[]);
         log.append(vec![(next, frame)], |result| result.unwrap()).await.unwrap();
@@ -935,31 +886,11 @@ mod tests {
     async fn the_end_of_a_closed_segment_can_be_cut_off() {
         let directory = tempfile::tempdir().unwrap();
         let log = open_with_entries(directory.path()).await;
-        let newest = log.shared.active().unwrap().path.clone();
-        log.close_segment(&newest).await.unwrap();
+        log.prepare_replacement(ENTRIES - 1).await.unwrap();
         log.truncate_after(Some(ENTRIES - 2)).await.unwrap();
         let identity = log.identity();
         drop(log);
         assert_eq!(open(directory.path()).identity(), identity, "it takes that for a loss");
-    }
-
-    /// The newest segment was damaged, and others were written while it was fetched.
-    #[tokio::test]
-    async fn what_replaces_a_segment_hides_no_later_entries() {
-        let (directory, place) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let log = open_with_entries(directory.path()).await;
-        let next = log.closed_segments()[1].0.clone();
-        let mut staged = log.staged(place.path().to_owned()).unwrap();
-        for range in [0..next.start + 1, next.start + 1..next.end - 1] {
-            for (_, frame) in log.read_range(range.start, range.end, usize::MAX).unwrap() {
-                staged.append(frame, SystemTime::UNIX_EPOCH).unwrap();
-            }
-            staged.close(SystemTime::UNIX_EPOCH).unwrap();
-        }
-        log.take_over(place.path().to_owned(), Some(0)).await.unwrap();
-        drop(log);
-        let log = open(directory.path());
-        (0..ENTRIES).for_each(|index| drop(log.read(index).unwrap()));
     }
 
     /// Usually because its file belongs to another user.
@@ -967,12 +898,10 @@ mod tests {
     async fn a_closed_segment_that_cannot_be_opened_can_be_replaced() {
         let (directory, place) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let log = open_with_entries(directory.path()).await;
-        let range = log.closed_segments()[1].0.clone();
-        let mut staged = log.staged(place.path().to_owned()).unwrap();
-        for (_, frame) in log.read_range(range.start, range.end, usize::MAX).unwrap() {
-            staged.append(frame, SystemTime::UNIX_EPOCH).unwrap();
-        }
-        staged.close(SystemTime::UNIX_EPOCH).unwrap();
+        let range = log.closed_segments()[1].clone();
+        let staged = log.stage(place.path(), range.start).unwrap();
+        staged.append(&log.read_range(range.start, range.end, usize::MAX).unwrap()).unwrap();
+        let staged = staged.finish().unwrap();
         drop(log);
         let path = directory.path().join(segment::file_name(range.start));
         std::fs::remove_file(&path).unwrap();
@@ -980,58 +909,30 @@ mod tests {
 
         let log = open(directory.path());
         assert!(matches!(log.read(range.start), Err(ReadError::Corrupt { .. })));
-        log.take_over(place.path().to_owned(), Some(range.start)).await.unwrap();
+        log.insert(staged).await.unwrap();
         (0..ENTRIES).for_each(|index| drop(log.read(index).unwrap()));
     }
 
     #[tokio::test]
-    async fn an_entry_that_no_node_has_counts_as_damaged() {
-        let [source, own, place] = [(); 3].map(|()| tempfile::tempdir().unwrap());
-        let (source, log) = (open_with_entries(source.path()).await, open(own.path()));
-        let mut staged = log.staged(place.path().to_owned()).unwrap();
-        let lost = 9;
-        for index in (0..ENTRIES).filter(|index| *index != lost) {
-            if staged.next_missing(0..ENTRIES) == Some(lost) {
-                staged.leave_out(lost).unwrap();
-            }
-            staged.append(source.read(index).unwrap(), SystemTime::UNIX_EPOCH).unwrap();
-        }
-        staged.close(SystemTime::UNIX_EPOCH).unwrap();
-        assert_eq!(staged.next_missing(0..ENTRIES), None);
-        let last = LogPosition { term: 1, index: ENTRIES - 1 };
-        log.restart_after(last, 0..0, Some(place.path().to_owned())).await.unwrap();
-        drop(log);
-        let log = open(own.path());
-        for index in 0..ENTRIES {
-            let is_damaged = matches!(log.read(index), Err(ReadError::Corrupt { .. }));
-            assert_eq!(is_damaged, index == lost, "{index}");
-        }
-    }
-
-    /// A snapshot was arriving when its sender died, and another node sent entries instead, until a snapshot was needed again.
-    #[tokio::test]
-    async fn what_had_arrived_of_a_snapshot_hides_no_entries() {
+    async fn a_placeholder_reads_as_a_corrupt_entry_and_hides_no_other() {
         let (directory, place) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let log = open_with_entries(directory.path()).await;
-        let mut staged = log.staged(place.path().to_owned()).unwrap();
-        let arrive = |staged: &mut StagedLog, range: Range<u64>| {
-            for (_, frame) in log.read_range(range.start, range.end, usize::MAX).unwrap() {
-                staged.append(frame, SystemTime::UNIX_EPOCH).unwrap();
-            }
-            staged.close(SystemTime::UNIX_EPOCH).unwrap();
-        };
-        // The own log has begun another segment since then.
-        let own = log.closed_segments()[3].0.clone();
-        arrive(&mut staged, own.start - 2..own.end + 8);
-        let keep = 0..own.start + 2;
-        staged.drop_overlapping(&keep).unwrap();
-        let missing = staged.next_missing(keep.end..ENTRIES).unwrap();
-        arrive(&mut staged, missing..ENTRIES);
-
-        log.truncate_after(Some(keep.end - 1)).await.unwrap();
-        let last = LogPosition { term: 1, index: ENTRIES - 1 };
-        log.restart_after(last, keep, Some(place.path().to_owned())).await.unwrap();
-        (0..ENTRIES).for_each(|index| drop(log.read(index).unwrap()));
+        let (range, lost) = (log.closed_segments()[1].clone(), 9);
+        let staged = log.stage(place.path(), range.start).unwrap();
+        for index in range.clone().filter(|index| *index != lost) {
+            staged.fill(index, range.end).unwrap();
+            staged.append(&log.read_range(index, index + 1, 0).unwrap()).unwrap();
+        }
+        log.insert(staged.finish().unwrap()).await.unwrap();
+        drop(log);
+        let log = open(directory.path());
+        for index in 0..ENTRIES {
+            assert_eq!(
+                matches!(log.read(index), Err(ReadError::Corrupt { .. })),
+                index == lost,
+                "{index}"
+            );
+        }
     }
 
     /// An operator deletes old `*.log` files while the node runs.
@@ -1039,41 +940,13 @@ mod tests {
     async fn a_segment_whose_file_is_gone_can_be_deleted() {
         let directory = tempfile::tempdir().unwrap();
         let log = open_with_entries(directory.path()).await;
-        let second = log.closed_segments()[1].0.clone();
+        let second = log.closed_segments()[1].clone();
         for first in [0, second.start] {
             std::fs::remove_file(directory.path().join(segment::file_name(first))).unwrap();
         }
+        log.purge(LogPosition { term: 1, index: second.end - 1 }).await.unwrap();
         log.delete_before(second.end).await.unwrap();
         assert_eq!(log.message_first(), second.end);
         log.flush().await.unwrap();
-    }
-
-    /// A snapshot has brought the entries before the own ones, which move into the log segment by segment.
-    #[tokio::test]
-    async fn older_entries_leave_no_hole_if_the_node_goes_down_as_they_move() {
-        for moved in 0..4 {
-            let (directory, staged) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-            let log = open_with_entries(directory.path()).await;
-            let older: Vec<u64> =
-                log.closed_segments().iter().map(|(range, _)| range.start).take(4).collect();
-            let keep = log.closed_segments()[4].0.start..ENTRIES;
-            let place = |directory: &Path, first| directory.join(segment::file_name(first));
-            for first in &older {
-                let from = place(directory.path(), *first);
-                std::fs::copy(from, place(staged.path(), *first)).unwrap();
-            }
-            log.delete_before(keep.start).await.unwrap();
-            drop(log);
-            for first in older.iter().rev().take(moved) {
-                let to = place(directory.path(), *first);
-                std::fs::rename(place(staged.path(), *first), to).unwrap();
-            }
-
-            let log = open(directory.path());
-            let last = log.last().unwrap();
-            log.restart_after(last, keep, Some(staged.path().to_owned())).await.unwrap();
-            assert_eq!((log.message_first(), last.index), (0, ENTRIES - 1));
-            (0..ENTRIES).for_each(|index| drop(log.read(index).unwrap()));
-        }
     }
 }

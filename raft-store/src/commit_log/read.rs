@@ -29,6 +29,9 @@ impl CommitLog {
         if let Some(frame) = self.read_newest(index) {
             return Ok(frame);
         }
+        if index >= self.next_index() {
+            return Err(ReadError::Absent { index });
+        }
         let frames = self.shared.read_file(index, index + 1, 0)?;
         frames.into_iter().next().map(|(_, raw)| alone(raw)).ok_or(ReadError::Absent { index })
     }
@@ -46,20 +49,18 @@ impl CommitLog {
         self.shared.view.read().tail_frame(index).map(|frame| frame.bytes.clone())
     }
 
-    /// Frames with index `start..end` (end exclusive), stopping after about `bytes_max` or before one that cannot be
-    /// read, but never without the first. Indexes the log does not hold at either end are left out.
+    /// Returns consecutive frames from `start` on, up to `end` (exclusive) or the end of the log.
+    /// It stops after about `bytes_max`, or before a frame that cannot be read.
     ///
     /// # Errors
-    /// See [`ReadError`].
+    /// The frame of `start` cannot be read, although the log reaches it.
     pub fn read_range(
         &self,
         start: u64,
         end: u64,
         bytes_max: usize,
     ) -> Result<Vec<(Frame, Bytes)>, ReadError> {
-        let mut frames = Vec::new();
-        let mut bytes = 0;
-        let mut next = start.max(self.message_first());
+        let (mut frames, mut bytes, mut next) = (Vec::new(), 0, start);
         let end = end.min(self.next_index());
         while next < end && (bytes < bytes_max || frames.is_empty()) {
             let budget = bytes_max.saturating_sub(bytes).max(1);
@@ -71,8 +72,7 @@ impl CommitLog {
                     more => more?,
                 },
             };
-            let Some((last, _)) = more.last() else { break };
-            next = last.index + 1;
+            next += more.len() as u64;
             bytes += more.iter().map(|(_, raw)| raw.len()).sum::<usize>();
             frames.extend(more);
         }
@@ -147,21 +147,39 @@ impl CommitLog {
         Ok(LogPosition { term, index })
     }
 
-    /// Term and index of the entry at `index`, whose body is damaged. `None`: so is its header.
-    pub(crate) async fn position_of_damaged(&self, index: u64) -> Option<LogPosition> {
-        let (shared, last) = (self.shared.clone(), self.last()?);
-        let read = move || shared.segment_of(index).ok()??.1.term_in_header(index);
-        let term = raftmq_env::task::spawn_blocking(read).await.ok()??;
-        (term <= last.term).then_some(LogPosition { term, index })
+    /// Returns the first index in `range` for which no file has a frame. It reads only footers, so
+    /// it finds neither corrupt frames nor placeholders.
+    pub(crate) fn first_gap(&self, range: Range<u64>) -> Option<u64> {
+        let mut next = range.start;
+        while next < range.end {
+            match self.shared.segment_of(next) {
+                Ok(Some((_, segment))) if segment.next_index() > next => {
+                    next = segment.next_index();
+                }
+                _ => return Some(next),
+            }
+        }
+        None
     }
 
-    /// Reads about `bytes` of closed segments from entry `next` on, and returns where to resume.
-    ///
-    /// # Errors
-    /// See [`ReadError`].
-    pub(crate) fn verify(&self, next: u64, end: u64, bytes: usize) -> Result<u64, ReadError> {
-        let frames = self.shared.read_file(next, end, bytes)?;
-        frames.last().map(|(last, _)| last.index + 1).ok_or(ReadError::Absent { index: next })
+    /// Reads frames from a file even if they are in memory, for a scrub. See [`Self::read_range`].
+    pub(crate) fn read_file(
+        &self,
+        start: u64,
+        end: u64,
+        bytes_max: usize,
+    ) -> Result<Vec<(Frame, Bytes)>, ReadError> {
+        self.shared.read_file(start, end, bytes_max)
+    }
+
+    /// Returns the intact entries of this node's file that begins with `first_index`, if it has one.
+    pub(crate) fn salvage(&self, first_index: u64) -> Vec<(Frame, Bytes)> {
+        let segment = self.shared.segment_of(first_index).ok().flatten();
+        let segment = segment.filter(|(entries, _)| entries.start == first_index);
+        let frames = segment.and_then(|(_, segment)| segment::salvage(&segment.path).ok());
+        let mut frames = frames.unwrap_or_default();
+        frames.retain(|(frame, _)| frame.kind != format::FrameKind::Placeholder);
+        frames
     }
 }
 
@@ -176,25 +194,8 @@ fn is_barred(error: &io::Error) -> bool {
 }
 
 impl Shared {
-    /// Frames `start..end` of the segment that holds `start`, see [`Segment::read_range`]. Reports damage for repair.
+    /// Returns at least one frame of the file that holds `start`; see [`Segment::read_range`].
     pub(super) fn read_file(
-        &self,
-        start: u64,
-        end: u64,
-        bytes_max: usize,
-    ) -> Result<Vec<(Frame, Bytes)>, ReadError> {
-        let read = self.read_segment(start, end, bytes_max);
-        if let Err(ReadError::Corrupt { path, offset, error }) = &read
-            && let Some(damages) = &*self.damages.lock()
-        {
-            let (path, offset, error) = (path.clone(), *offset, error.clone());
-            // An error means that many wait already, or that the node stops.
-            let _ = damages.try_send(ReadError::Corrupt { path, offset, error });
-        }
-        read
-    }
-
-    fn read_segment(
         &self,
         start: u64,
         end: u64,
@@ -204,13 +205,12 @@ impl Shared {
             return Err(ReadError::Absent { index: start });
         };
         let frames = segment.read_range(start, end.min(range.end), bytes_max)?;
-        let is_closed = || self.view.read().closed.contains_key(&range.start);
-        if frames.is_empty() && range.contains(&start) && is_closed() {
-            let (path, offset) = (segment.path.clone(), segment.frames_end());
-            let error = FrameError::Missing { index: start };
-            return Err(ReadError::Corrupt { path, offset, error });
-        }
-        Ok(frames)
+        let error = match frames.iter().zip(start..).find(|((it, _), index)| it.index != *index) {
+            Some(((frame, _), expected)) => FrameError::Index { found: frame.index, expected },
+            None if frames.is_empty() => FrameError::Missing { index: start },
+            None => return Ok(frames),
+        };
+        Err(ReadError::Corrupt { path: segment.path.clone(), offset: segment.frames_end(), error })
     }
 
     /// The segment that holds `index`, and the indexes that belong into it.
@@ -252,12 +252,5 @@ impl Shared {
             // Retention was faster.
             Err(_) => Ok(None),
         }
-    }
-
-    /// Index after the last entry in a file. The last entry of the log may be a purged one whose bytes are lost.
-    pub(super) fn files_end(&self) -> Result<u64, ReadError> {
-        let newest = self.view.read().newest_segment();
-        let Some(first_index) = newest else { return Ok(0) };
-        Ok(self.segment_of(first_index)?.map_or(first_index, |(_, segment)| segment.next_index()))
     }
 }

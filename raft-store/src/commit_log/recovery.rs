@@ -7,7 +7,7 @@
 //! Anything else that is missing or damaged in the active segment may have been acknowledged: a majority
 //! may have counted on it. Such a node must not vote or answer appends as before. If its group has other
 //! nodes ([`Meta::can_rejoin`]), it takes a new identity and joins again; otherwise the start fails
-//! and nothing is changed. Damage in closed segments is found when they are read, and repaired from a peer.
+//! and nothing is changed. Corrupt and missing closed segments are found later, and repaired by `segments`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,9 +17,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::ClosedSegment;
 use super::Identity;
 use super::LogConfig;
+use super::LogPosition;
 use super::Loss;
 use super::OpenError;
 use super::format;
@@ -42,12 +42,12 @@ use raftmq_env::fs::OpenOptions;
 /// Bytes written again at once.
 const WRITE_AGAIN_BYTES: u64 = 1 << 20;
 /// Ending of the copy that is kept of a damaged active segment.
-const DAMAGED: &str = "damaged";
+pub(crate) const DAMAGED: &str = "damaged";
 
 /// What a log holds at start.
 pub(super) struct Recovered {
     pub(super) meta: Meta,
-    pub(super) closed: BTreeMap<u64, ClosedSegment>,
+    pub(super) closed: BTreeMap<u64, u64>,
     pub(super) active: Option<Segment>,
     /// The synced mark of a member is lost. Without it, a log that was cut off after an entry looks whole.
     pub(super) may_lack_end: bool,
@@ -71,7 +71,7 @@ pub(super) fn recover(config: &LogConfig) -> Result<Recovered, OpenError> {
         let file = file.map_err(|error| with_path(&path, error))?;
         // Noted as soon as its header is durable.
         let is_noted =
-            meta.and_then(|it| it.segments).is_some_and(|(_, newest)| first_index <= newest);
+            meta.and_then(|it| it.newest_segment).is_some_and(|newest| first_index <= newest);
         if is_noted && file.metadata()?.len() < SEGMENT_HEADER_BYTES {
             let what = "the file is truncated".to_owned();
             lost = Some(Loss::Corrupt { path: path.clone(), offset: 0, what });
@@ -90,14 +90,6 @@ pub(super) fn recover(config: &LogConfig) -> Result<Recovered, OpenError> {
         lost = lost.or(damage);
         active = Some(segment);
         break;
-    }
-    // Others supply the beginning of the log again (`CommitLog::missing`).
-    let first = closed.keys().next().copied().or(active.as_ref().map(|active| active.first_index));
-    if let Some((oldest, _)) = meta.and_then(|meta| meta.segments)
-        && !can_rejoin
-        && first.is_some_and(|first| oldest < first)
-    {
-        lost = Some(Loss::Missing { path: directory.join(segment::file_name(oldest)) });
     }
     if let Some(what) = lost {
         if !can_rejoin {
@@ -123,82 +115,32 @@ pub(super) fn recover(config: &LogConfig) -> Result<Recovered, OpenError> {
     Ok(Recovered { meta, closed, active, may_lack_end })
 }
 
-/// Assigns the log in the directory of `config`, and the segments that have arrived in `staged`, to this node and the
-/// new group `group_id`. Can be repeated.
-///
-/// # Errors
-/// A file is of another version, or the disk's.
-pub(crate) fn claim(config: &LogConfig, staged: &Path, group_id: u64) -> Result<(), OpenError> {
-    let directory = &config.directory;
-    let meta = match Meta::load(directory) {
-        // The operator has given up what it held. Its vote was in the old group.
-        Err(OpenError::Lost(_)) => Meta::default(),
-        meta => meta?.unwrap_or_default(),
-    };
-    if fs::metadata(staged).is_ok() {
-        claim_segments(config, staged, group_id)?;
-    }
-    let found = claim_segments(config, directory, group_id)?;
-    let meta = Meta {
-        identity: Identity {
-            volume_id: rand::random(),
-            group_id,
-            // Until the group is made. So the log opens although something may be lost.
-            is_member: false,
-            has_others: true,
-        },
-        // Nobody is left who could supply older entries.
-        missing: None,
-        segments: found
-            .map(|(oldest, newest)| (oldest, meta.segments.map_or(newest, |(_, newest)| newest))),
-        ..meta
-    };
-    Ok(meta.store(directory)?)
-}
-
-/// Writes headers with the new owner into the segments in `directory`; returns the first indexes of the oldest and the
-/// newest.
-fn claim_segments(
-    config: &LogConfig,
-    directory: &Path,
-    group_id: u64,
-) -> Result<Option<(u64, u64)>, OpenError> {
-    let segments = list(directory)?;
-    for (first_index, segment) in &segments {
-        let path = directory.join(segment::file_name(*first_index));
-        let file = OpenOptions::new().read(true).write(true).open(&path)?;
-        if let Err(HeaderError::OtherVersion { version }) = read_header(&file)? {
-            return Err(OpenError::OtherVersion { path, version });
-        }
-        file.write_all_at(&config.header(*first_index, group_id).encode(), 0)?;
-        // Retention goes by it.
-        file.set_modified(segment.closed_at)?;
-        file.sync_all()?;
-    }
-    Ok(segments.keys().next().copied().zip(segments.keys().next_back().copied()))
+/// Makes the segments in `directory`, whose last entry is at `last`, the log of a new group with one
+/// member. A snapshot must cover all entries.
+pub(crate) fn adopt(directory: &Path, group_id: u64, last: LogPosition) -> io::Result<()> {
+    let identity =
+        Identity { volume_id: rand::random(), group_id, is_member: true, ..Identity::default() };
+    let newest_segment = list(directory)?.keys().next_back().copied();
+    Meta { vote: None, purged: Some(last), identity, newest_segment }.store(directory)
 }
 
 /// Every segment file by first index, as if it were closed.
-fn list(directory: &Path) -> io::Result<BTreeMap<u64, ClosedSegment>> {
+fn list(directory: &Path) -> io::Result<BTreeMap<u64, u64>> {
     let mut segments = BTreeMap::new();
     for (first_index, path) in segment::files(directory)? {
         let metadata = fs::metadata(&path).map_err(|error| with_path(&path, error))?;
-        segments.insert(first_index, ClosedSegment::of(&metadata)?);
+        segments.insert(first_index, metadata.len());
     }
     Ok(segments)
 }
 
 /// What is missing although this node has acknowledged or promised it.
-fn missing(
-    directory: &Path,
-    meta: Option<&Meta>,
-    segments: &BTreeMap<u64, ClosedSegment>,
-) -> Option<Loss> {
+fn missing(directory: &Path, meta: Option<&Meta>, segments: &BTreeMap<u64, u64>) -> Option<Loss> {
     let path = match meta {
         None if segments.is_empty() => return None,
         None => directory.join(super::meta::FILE_NAME),
-        Some(meta) => match meta.segments {
-            Some((_, newest)) if !segments.contains_key(&newest) => {
+        Some(meta) => match meta.newest_segment {
+            Some(newest) if !segments.contains_key(&newest) => {
                 directory.join(segment::file_name(newest))
             }
             _ => return None,
@@ -289,10 +231,7 @@ fn give_up_identity(
     let meta = Meta {
         identity: Identity { volume_id: rand::random(), is_member: false, ..known.identity },
         // What is left must not get lost unnoticed, either.
-        segments: active.map(|active| {
-            let oldest = known.segments.map_or(0, |(oldest, _)| oldest);
-            (oldest.min(active.first_index), active.first_index)
-        }),
+        newest_segment: active.map(|active| active.first_index),
         ..known
     };
     meta.store(directory)?;

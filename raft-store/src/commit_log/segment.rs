@@ -14,9 +14,11 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 
+use super::format;
 use super::format::Footer;
 use super::format::Frame;
 use super::format::FrameError;
+use super::format::FrameKind;
 use super::format::MARK_BYTES;
 use super::format::Mark;
 use super::format::SEGMENT_HEADER_BYTES;
@@ -52,6 +54,8 @@ pub(super) struct Extent {
     pub(super) frames_end: u64,
     /// Index after the last frame.
     pub(super) next_index: u64,
+    /// Whether the last frame seals the segment. Only known for the active segment.
+    is_sealed: bool,
 }
 
 impl Segment {
@@ -110,19 +114,15 @@ impl Segment {
         }
         let mut extent = self.extent.write();
         for (index, frame) in frames {
-            extent.note_frame(*index, frame.len() as u64);
+            extent.note_frame(*index, frame);
         }
         Ok(())
     }
 
-    /// How many of `frames` fit before the segment reaches `full` bytes, and whether they fill it.
-    pub(super) fn takes(&self, frames: &[(u64, Bytes)], full: u64) -> (usize, bool) {
-        let mut end = self.frames_end();
-        let last = frames.iter().position(|(_, frame)| {
-            end += frame.len() as u64;
-            end >= full
-        });
-        last.map_or((frames.len(), false), |last| (last + 1, true))
+    /// Returns whether the frame of `index` is the next one that belongs into this file.
+    pub(super) fn accepts(&self, index: u64) -> bool {
+        let extent = self.extent.read();
+        !extent.is_sealed && extent.next_index == index
     }
 
     /// Writes the footer, after which the segment takes no more frames. The caller syncs.
@@ -136,22 +136,22 @@ impl Segment {
         self.file.write_all_at(&footer.encode(), extent.frames_end)
     }
 
-    /// Writes the footer of a closed segment again. The file keeps its time: retention goes by that.
+    /// Writes the footer of a closed segment again.
     pub(super) fn restore_footer(&self) -> io::Result<()> {
-        let closed_at = self.file.metadata()?.modified()?;
         self.file.set_len(self.frames_end())?;
-        self.close()?;
-        self.file.set_modified(closed_at)
+        self.close()
     }
 
     /// Cuts off every frame from `index` on, and the footer. The caller syncs.
     pub(super) fn truncate(&self, index: u64) -> Result<(), ReadError> {
         let _alone = self.cutting.write();
+        assert!(index <= self.next_index(), "a truncation at {index} would extend the segment");
         let offset = self.offset_of(index)?;
         let mut extent = self.extent.write();
         self.file.set_len(offset)?;
         extent.marks.retain(|mark| mark.0 < index);
         extent.frames_end = offset;
+        extent.is_sealed &= extent.next_index == index;
         extent.next_index = index;
         Ok(())
     }
@@ -170,12 +170,19 @@ impl Segment {
         reader.skip_to(start).map_err(|error| self.unreadable(reader.offset, error))?;
         let (mut frames, mut bytes) = (Vec::new(), 0);
         while bytes < bytes_max || frames.is_empty() {
-            let (frame, raw) = match reader.next() {
+            let offset = reader.offset;
+            let next = reader.next().and_then(|next| match next {
+                Some((Frame { kind: FrameKind::Placeholder, index, .. }, _)) if index < end => {
+                    Err(FrameError::Placeholder { index }.into())
+                }
+                next => Ok(next),
+            });
+            let (frame, raw) = match next {
                 Ok(Some(next)) => next,
                 Ok(None) => break,
                 // The next call reports it.
                 Err(_) if !frames.is_empty() => break,
-                Err(error) => return Err(self.unreadable(reader.offset, error)),
+                Err(error) => return Err(self.unreadable(offset, error)),
             };
             if frame.index >= end {
                 break;
@@ -195,17 +202,9 @@ impl Segment {
         let frames = indexes.iter().map_while(|index| {
             reader.skip_to(*index).ok()?;
             let (frame, raw) = reader.next().ok()??;
-            (frame.index == *index).then_some(raw)
+            (frame.index == *index && frame.kind != FrameKind::Placeholder).then_some(raw)
         });
         frames.collect()
-    }
-
-    /// The term in the header of the frame of `index`. Its body may be damaged.
-    pub(super) fn term_in_header(&self, index: u64) -> Option<u64> {
-        let _uncut = self.cutting.read();
-        let (from, to) = self.extent.read().span(index, index + 1);
-        let (term, found) = FrameReader::new(&self.file, from, to).skip_to(index).ok()??;
-        (found == index).then_some(term)
     }
 
     /// File offset of the frame of `index`, or where it would be appended.
@@ -234,7 +233,8 @@ impl Segment {
 
 impl Extent {
     pub(super) fn empty(first_index: u64) -> Self {
-        Self { marks: Vec::new(), frames_end: SEGMENT_HEADER_BYTES, next_index: first_index }
+        let frames_end = SEGMENT_HEADER_BYTES;
+        Self { marks: Vec::new(), frames_end, next_index: first_index, is_sealed: false }
     }
 
     /// Notes every frame of `file`, up to the first damage or `length`.
@@ -245,18 +245,19 @@ impl Extent {
                 let (found, expected) = (frame.index, self.next_index);
                 return Err(FrameError::Index { found, expected }.into());
             }
-            self.note_frame(frame.index, raw.len() as u64);
+            self.note_frame(frame.index, &raw);
         }
         Ok(())
     }
 
     /// Notes a frame after the last one; sets a mark when the last mark is far enough away.
-    fn note_frame(&mut self, index: u64, length: u64) {
+    fn note_frame(&mut self, index: u64, frame: &[u8]) {
         assert_eq!(index, self.next_index, "frames of a segment are consecutive");
         if self.marks.last().is_none_or(|mark| self.frames_end - mark.1 >= MARK_BYTES) {
             self.marks.push((index, self.frames_end));
         }
-        self.frames_end += length;
+        self.frames_end += frame.len() as u64;
+        self.is_sealed = format::frame_seals(frame);
         self.next_index = index + 1;
     }
 
@@ -275,6 +276,7 @@ impl From<Footer> for Extent {
             marks: footer.marks,
             frames_end: footer.frames_end,
             next_index: footer.last_index + 1,
+            is_sealed: false,
         }
     }
 }
@@ -303,13 +305,43 @@ pub(super) fn is_damage(error: &io::Error) -> bool {
     error.raw_os_error() == Some(EIO) || error.kind() == io::ErrorKind::UnexpectedEof
 }
 
+/// Returns the intact frames of the segment file at `path`, whatever else is corrupt in it. Sectors
+/// that the disk cannot read count as corrupt.
+pub(crate) fn salvage(path: &Path) -> io::Result<Vec<(Frame, Bytes)>> {
+    Ok(salvage_with_offsets(path)?.into_iter().map(|(_, frame)| frame).collect())
+}
+
+/// Like [`salvage`], with the file offset of each frame.
+pub(super) fn salvage_with_offsets(path: &Path) -> io::Result<Vec<(u64, (Frame, Bytes))>> {
+    let file = File::open(path)?;
+    let length = file.metadata()?.len().saturating_sub(SEGMENT_HEADER_BYTES);
+    let mut bytes = vec![0; length as usize];
+    for (offset, piece) in (SEGMENT_HEADER_BYTES..)
+        .step_by(MARK_BYTES as usize)
+        .zip(bytes.chunks_mut(MARK_BYTES as usize))
+    {
+        match file.read_exact_at(piece, offset) {
+            Err(error) if !is_damage(&error) => return Err(error),
+            _ => (),
+        }
+    }
+    let first_index = index_in_name(&path.with_extension("log")).unwrap_or_default();
+    let bytes = Bytes::from(bytes);
+    let offset =
+        |raw: &Bytes| SEGMENT_HEADER_BYTES + (raw.as_ptr().addr() - bytes.as_ptr().addr()) as u64;
+    Ok(format::salvage(&bytes, first_index)
+        .into_iter()
+        .map(|frame| (offset(&frame.1), frame))
+        .collect())
+}
+
 /// Name of the segment file that begins with `first_index`.
 pub(crate) fn file_name(first_index: u64) -> String {
     format!("{first_index:020}.log")
 }
 
 /// The segment files in `directory` with their first indexes, the oldest first.
-pub(super) fn files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
+pub(crate) fn files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut files = Vec::new();
     for item in fs::read_dir(directory)? {
         let path = item?.path();
@@ -336,7 +368,7 @@ pub enum ReadError {
         /// The index asked for.
         index: u64,
     },
-    /// The bytes on disk are damaged. Never skipped, never served; see `repair`.
+    /// The bytes on disk are damaged. They are never skipped or served; see `segments`.
     #[error("{} is corrupt at offset {offset}: {error}", path.display())]
     Corrupt {
         /// The damaged file.
@@ -346,12 +378,26 @@ pub enum ReadError {
         /// What is wrong there.
         error: FrameError,
     },
-    /// It lies in the object store and could not be read there, for this reason.
+    /// The entry is not on this disk, and the object store or a peer could not supply it for now.
     #[error("{0}")]
     Remote(String),
     /// The disk did not answer.
     #[error("could not read the commit log: {0}")]
     Io(#[from] io::Error),
+}
+
+impl ReadError {
+    /// Returns the same error for another reader.
+    pub(crate) fn duplicate(&self) -> Self {
+        match self {
+            Self::Absent { index } => Self::Absent { index: *index },
+            Self::Corrupt { path, offset, error } => {
+                Self::Corrupt { path: path.clone(), offset: *offset, error: error.clone() }
+            }
+            Self::Remote(text) => Self::Remote(text.clone()),
+            Self::Io(error) => io::Error::new(error.kind(), error.to_string()).into(),
+        }
+    }
 }
 
 impl From<ReadError> for io::Error {

@@ -2,10 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::collections::VecDeque;
-use std::io;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use bytes::Bytes;
 
@@ -18,8 +16,9 @@ const TAIL_BYTES_MAX: usize = 8 << 20;
 
 /// The log as readers see it.
 pub(super) struct View {
-    /// By first index. Each ends where the next one, or the active one, begins.
-    pub(super) closed: BTreeMap<u64, ClosedSegment>,
+    /// The size in bytes of each closed file, by first index. A file ends where the next one
+    /// begins, or earlier if the log has a gap.
+    pub(super) closed: BTreeMap<u64, u64>,
     /// Takes the next frames. `None` until there is one.
     pub(super) active: Option<Arc<Segment>>,
     /// The newest frames, consecutive, ending with the last entry.
@@ -32,21 +31,6 @@ pub(super) struct View {
 pub(super) struct TailFrame {
     pub(super) position: LogPosition,
     pub(super) bytes: Bytes,
-}
-
-/// What is known of a closed segment without reading it.
-#[derive(Clone, Copy, Debug)]
-pub struct ClosedSegment {
-    /// Size of its file.
-    pub bytes: u64,
-    /// When it was closed.
-    pub closed_at: SystemTime,
-}
-
-impl ClosedSegment {
-    pub(super) fn of(metadata: &raftmq_env::fs::Metadata) -> io::Result<Self> {
-        Ok(Self { bytes: metadata.len(), closed_at: metadata.modified()? })
-    }
 }
 
 impl View {
@@ -79,18 +63,11 @@ impl View {
         self.closed.keys().next().copied().or(active)
     }
 
-    /// Where the log has to begin: before its first segment while the entries in between are missing.
-    pub(super) fn oldest(&self) -> Option<u64> {
-        let first = self.first_segment()?;
-        Some(self.meta.segments.map_or(first, |(oldest, _)| oldest.min(first)))
-    }
-
-    /// Lets the log begin with its first segment.
-    pub(super) fn forget_oldest(&mut self) {
-        let first = self.first_segment();
-        if let (Some(first), Some((oldest, _))) = (first, &mut self.meta.segments) {
-            *oldest = first;
-        }
+    /// Returns the first index of the first file that begins after `index`.
+    pub(super) fn file_after(&self, index: u64) -> Option<u64> {
+        let active = self.active.as_ref().map(|active| active.first_index);
+        let closed = self.closed.range(index + 1..).next().map(|(first, _)| *first);
+        closed.or(active.filter(|first| *first > index))
     }
 
     pub(super) fn newest_segment(&self) -> Option<u64> {
@@ -115,8 +92,8 @@ impl View {
             .filter(|range| range.contains(&index))
     }
 
-    pub(super) fn closed_ranges(&self) -> impl Iterator<Item = (Range<u64>, ClosedSegment)> {
+    pub(super) fn closed_ranges(&self) -> impl Iterator<Item = Range<u64>> {
         let ends = self.closed.keys().skip(1).copied().chain([self.closed_end()]);
-        self.closed.iter().zip(ends).map(|((first, segment), end)| (*first..end, *segment))
+        self.closed.keys().zip(ends).map(|(first, end)| *first..end)
     }
 }

@@ -20,12 +20,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::CLEARED;
-use super::ClosedSegment;
 use super::FlushMode;
 use super::LogPosition;
 use super::Shared;
 use super::VoteRecord;
+use super::format;
 use super::meta::Meta;
 use super::segment;
 use super::segment::Segment;
@@ -67,21 +66,18 @@ pub(super) enum Change {
     Truncate {
         from_index: u64,
     },
-    /// Drops every entry outside `keep` and takes over the segments in `staged`. The next append begins a
-    /// new segment.
-    Restart {
+    /// Drops every entry from `keep_before` on, and continues the log after `position`.
+    Reset {
         position: LogPosition,
-        keep: Range<u64>,
-        staged: Option<PathBuf>,
+        keep_before: u64,
     },
-    /// Closes the segment that begins with this index, if it is the active one.
+    /// Closes the active segment if it begins at or before this index.
     Close {
-        first_index: u64,
+        index: u64,
     },
-    /// Moves the closed segments in `staged` that begin before `end` into the log.
-    TakeOver {
-        staged: PathBuf,
-        end: u64,
+    /// Moves a closed segment file into the log, replacing one with the same name.
+    Insert {
+        path: PathBuf,
     },
     /// Deletes whole segments that end before this index.
     DeleteBefore {
@@ -184,9 +180,9 @@ impl Writer {
             Change::Flush => Ok(()),
             Change::ReserveTerm { term } => self.reserve_term(term),
             Change::Truncate { from_index } => self.truncate(from_index),
-            Change::Restart { position, keep, staged } => self.restart(position, keep, staged),
-            Change::Close { first_index } => self.close(first_index),
-            Change::TakeOver { staged, end } => self.take_over_before(&staged, end),
+            Change::Reset { position, keep_before } => self.reset(position, keep_before),
+            Change::Close { index } => self.close(index),
+            Change::Insert { path } => self.insert(&path),
             Change::DeleteBefore { index } => self.delete_before(index),
         }
     }
@@ -196,8 +192,8 @@ impl Writer {
         let mut rest = frames;
         while let Some((first_index, _)) = rest.first() {
             let segment = self.active(*first_index)?;
-            let (count, _) = segment.takes(rest, self.shared.config.segment_bytes);
-            let (now, later) = rest.split_at(count);
+            let seal = rest.iter().position(|(_, frame)| format::frame_seals(frame));
+            let (now, later) = rest.split_at(seal.map_or(rest.len(), |seal| seal + 1));
             written += now.iter().map(|(_, frame)| frame.len() as u64).sum::<u64>();
             self.shared.with_room(|| segment.append(now))?;
             self.unsynced = true;
@@ -209,11 +205,10 @@ impl Writer {
         Ok(written)
     }
 
-    /// The segment that takes the frame of `index`: the active one, or a new one when that is full.
+    /// The segment that takes the frame of `index`: the active one, or a new one after a seal.
     fn active(&mut self, index: u64) -> io::Result<Arc<Segment>> {
         if let Some(active) = self.shared.active() {
-            let has_room = active.frames_end() < self.shared.config.segment_bytes;
-            if has_room && active.next_index() == index {
+            if active.accepts(index) {
                 return Ok(active);
             }
             self.close_active()?;
@@ -224,16 +219,15 @@ impl Writer {
         let segment = Arc::new(self.shared.with_room(create)?);
         metrics::counter!("raftmq_log_segments_created_total").increment(1);
         // Noted before the first frame comes in: from here on the file must not be missing.
-        let oldest = self.shared.view.read().oldest().unwrap_or(index);
-        self.shared.view.write().meta.segments = Some((oldest, index));
+        self.shared.view.write().meta.newest_segment = Some(index);
         self.store_meta()?;
         self.shared.view.write().active = Some(segment.clone());
         Ok(segment)
     }
 
-    fn close(&mut self, first_index: u64) -> io::Result<()> {
+    fn close(&mut self, index: u64) -> io::Result<()> {
         match self.shared.active() {
-            Some(active) if active.first_index == first_index => self.close_active(),
+            Some(active) if active.first_index <= index => self.close_active(),
             _ => Ok(()),
         }
     }
@@ -244,7 +238,7 @@ impl Writer {
         if active.next_index() > active.first_index {
             self.shared.with_room(|| active.close())?;
             active.file.sync_data()?;
-            let closed = ClosedSegment::of(&active.file.metadata()?)?;
+            let closed = active.file.metadata()?.len();
             self.shared.open.lock().put(active.first_index, active.clone());
             let mut view = self.shared.view.write();
             view.active = None;
@@ -319,15 +313,18 @@ impl Writer {
         Ok(())
     }
 
-    /// The segment that holds `from_index`, or ends before it, becomes the active one.
+    /// The segment that holds `from_index` becomes the active one.
     fn truncate(&mut self, from_index: u64) -> io::Result<()> {
         self.shared.note_written_before(from_index);
         // It may speak of a segment that is closed.
         self.shared.with_room(|| self.synced.forget())?;
-        if self.shared.active().is_none_or(|active| active.first_index > from_index) {
+        let holds =
+            |segment: &Segment| (segment.first_index..=segment.next_index()).contains(&from_index);
+        if !self.shared.active().is_some_and(|active| holds(&active)) {
             self.close_active()?;
             self.delete(from_index..u64::MAX)?;
-            if let Some((_, segment)) = self.shared.segment_of(from_index.saturating_sub(1))? {
+            let last = self.shared.segment_of(from_index.saturating_sub(1))?;
+            if let Some((_, segment)) = last.filter(|(_, last)| last.next_index() > from_index) {
                 let mut view = self.shared.view.write();
                 view.closed.remove(&segment.first_index);
                 view.active = Some(segment);
@@ -344,81 +341,48 @@ impl Writer {
     /// after, must not look as if acknowledged entries were missing.
     fn note_newest(&mut self) -> io::Result<()> {
         self.shared.with_room(|| self.synced.forget())?;
-        self.note_segments()
-    }
-
-    /// Notes where the log has to begin and where its newest segment does: these files must be there.
-    fn note_segments(&mut self) -> io::Result<()> {
         {
             let mut view = self.shared.view.write();
-            view.meta.segments = view.oldest().zip(view.newest_segment());
+            view.meta.newest_segment = view.newest_segment();
         }
         self.store_meta()
     }
 
-    fn restart(
-        &mut self,
-        position: LogPosition,
-        keep: Range<u64>,
-        staged: Option<PathBuf>,
-    ) -> io::Result<()> {
-        // After a crash on the way, some of the staged segments are in the log already.
-        let is_resumed =
-            staged.as_ref().is_some_and(|staged| fs::metadata(staged.join(CLEARED)).is_ok());
-        if !is_resumed {
-            self.truncate(if keep.is_empty() { 0 } else { keep.end })?;
-        }
+    fn reset(&mut self, position: LogPosition, keep_before: u64) -> io::Result<()> {
+        self.truncate(keep_before.min(position.index))?;
         self.close_active()?;
-        if !is_resumed {
-            self.delete_before(keep.start)?;
-        }
-        if let Some(staged) = staged {
-            self.shared.with_room(|| File::create(staged.join(CLEARED))?.sync_all())?;
-            File::open(&staged)?.sync_all()?;
-            // In their order: once the last one is there, all are.
-            self.take_over(segment::files(&staged)?)?;
-        }
-        // Not before: after a crash on the way the next start has to see that entries are still to come.
+        self.shared.note_written_before(position.index + 1);
+        // This comes last. After a crash before it, the next start repeats the reset.
         self.shared.view.write().meta.purged = Some(position);
         self.note_newest()
     }
 
-    /// Moves the closed segments in `staged` that begin before `end` into the log. A crash on the way leaves no
-    /// hole: they go from the last one backwards.
-    fn take_over_before(&mut self, staged: &Path, end: u64) -> io::Result<()> {
-        let mut segments = segment::files(staged)?;
-        segments.retain(|(first_index, _)| *first_index < end);
-        segments.reverse();
-        self.take_over(segments)
-    }
-
-    fn take_over(&mut self, segments: Vec<(u64, PathBuf)>) -> io::Result<()> {
-        let directory = &self.shared.config.directory;
-        for (first_index, path) in segments {
-            // A truncation made it active again, and it takes new entries.
-            if self.shared.active().is_some_and(|active| active.first_index <= first_index) {
-                remove_file_if_there(&path)?;
-                continue;
+    fn insert(&mut self, path: &Path) -> io::Result<()> {
+        let first_index = segment::index_in_name(path).expect("a staged file has a segment's name");
+        if let Some(active) = self.shared.active().filter(|it| it.first_index <= first_index) {
+            if active.next_index() > first_index {
+                // A truncation has made the old file active again, and it takes new entries.
+                return remove_file_if_there(path);
             }
-            let closed = ClosedSegment::of(&fs::metadata(&path)?)?;
-            let to = directory.join(segment::file_name(first_index));
-            // A file takes the place of another file only.
-            if fs::metadata(&to).is_ok_and(|found| found.is_dir()) {
-                fs::remove_dir_all(&to)?;
-            }
-            self.shared.with_room(|| fs::rename(&path, &to))?;
-            self.shared.view.write().closed.insert(first_index, closed);
-            // Readers open the new file; those under way end with the old one.
-            self.shared.open.lock().pop(&first_index);
+            self.close_active()?;
         }
-        File::open(directory)?.sync_all()?;
-        self.note_segments()
+        let directory = &self.shared.config.directory;
+        let (bytes, to) =
+            (fs::metadata(path)?.len(), directory.join(segment::file_name(first_index)));
+        // A file can only replace another file.
+        if fs::metadata(&to).is_ok_and(|found| found.is_dir()) {
+            fs::remove_dir_all(&to)?;
+        }
+        self.shared.with_room(|| fs::rename(path, &to))?;
+        self.shared.view.write().closed.insert(first_index, bytes);
+        // New readers open the new file. Those under way finish with the old one.
+        self.shared.open.lock().pop(&first_index);
+        File::open(directory)?.sync_all()
     }
 
     fn delete_before(&mut self, index: u64) -> io::Result<()> {
-        let ends_before = |(range, _): &(Range<u64>, ClosedSegment)| range.end <= index;
-        let last = self.shared.view.read().closed_ranges().take_while(ends_before).last();
-        last.map_or(Ok(()), |(range, _)| self.delete(0..range.end))
+        let last = self.shared.view.read().closed_ranges().take_while(|it| it.end <= index).last();
+        last.map_or(Ok(()), |range| self.delete(0..range.end))
     }
 
     /// Deletes closed segments that begin in `firsts`, one by one: a crash on the way must not leave a hole,
@@ -437,11 +401,10 @@ impl Writer {
             return Ok(());
         }
         if backwards {
-            self.note_newest()?;
             gone.reverse();
-        } else {
-            self.shared.view.write().forget_oldest();
-            self.note_segments()?;
+        }
+        if self.shared.active().is_none() {
+            self.note_newest()?;
         }
         for first_index in gone {
             self.shared.open.lock().pop(&first_index);

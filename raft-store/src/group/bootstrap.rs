@@ -65,8 +65,9 @@ const SILENCE: Duration = Duration::from_secs(3);
 pub(super) const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Size limit of a status: the node that answers may not belong to the group.
 const STATUS_BYTES_MAX: usize = 64 << 10;
-/// How long a node that lacks only old messages looks for them before it votes.
-const MESSAGES_WITHIN: Duration = Duration::from_secs(10);
+/// How often a running node raises the epoch of its volume. A copy that was taken while the node ran is recognized
+/// once it is older than this.
+const EPOCH_INTERVAL: Duration = Duration::from_secs(3600);
 /// Whose trouble this is, in the status of the node.
 const SOURCE: &str = "membership";
 /// The leader first makes sure that the previous owner of a node id is gone, then commits two changes.
@@ -109,12 +110,9 @@ pub(super) async fn ask_all(
 /// Runs for as long as the node: makes it a member of its group, and tells the group when it has moved.
 pub(super) async fn belong(member: Arc<Member>) {
     let mut clock = StartClock::read();
-    while member.log.missing().is_some() && member.log.identity().group_id == 0 {
-        learn_group(&member.config, &member.log).await;
-        tokio::time::sleep(ASK_INTERVAL).await;
-    }
-    complete_log(&member).await;
     let started = Instant::now();
+    // A restarted member raises its epoch as soon as the leader has compared it with the recorded one.
+    let mut epoch_due = started + if member.is_member() { Duration::ZERO } else { EPOCH_INTERVAL };
     loop {
         if member.is_only_voter() && (member.is_confirmed() || is_no_copy(&member).await) {
             member.confirm();
@@ -123,9 +121,13 @@ pub(super) async fn belong(member: Arc<Member>) {
             member.become_member(member.log.identity().group_id).await;
         }
         let pause = if member.is_settled() {
-            if member.is_confirmed() {
-                // One of several nodes may have refused it a moment ago, when this process did not answer yet.
-                member.note_trouble(SOURCE, String::new());
+            // One of several nodes may have refused it a moment ago, when this process did not answer yet.
+            member.note_trouble(SOURCE, String::new());
+            if Instant::now() >= epoch_due && !member.is_only_voter() {
+                epoch_due = Instant::now() + EPOCH_INTERVAL;
+                // A log that cannot be written ends the process.
+                let _ = member.log.raise_epoch().await;
+                continue;
             }
             if !clock.is_compared {
                 compare_clocks(&member, &mut clock, &ask_others(&member).await);
@@ -155,23 +157,6 @@ async fn is_no_copy(member: &Member) -> bool {
         Reason::NotNow | Reason::NotAMember => member.note_trouble(SOURCE, why),
     }
     false
-}
-
-/// Fetches entries that a lost file held, before this node takes part in elections. Those that Raft does not need may
-/// exist at a node that is gone for good: then the others are not to wait for them.
-async fn complete_log(member: &Member) {
-    if member.log.missing().is_none() {
-        return;
-    }
-    let repairer = member.repairer.clone();
-    let completing = raftmq_env::task::spawn(async move { repairer.complete_log().await });
-    let mut completing = std::pin::pin!(completing);
-    while tokio::time::timeout(MESSAGES_WITHIN, &mut completing).await.is_err() {
-        if !member.log.lacks_raft_entries() {
-            tracing::warn!("taking part without old messages; still looking for them");
-            return;
-        }
-    }
 }
 
 /// For a node that has lost the file with the id of its group, and not the entries of that group.
@@ -357,7 +342,7 @@ async fn store_first_entry(member: &Member, group_id: u64, nodes: BTreeMap<NodeI
 const RANDOM_BITS: u32 = 22;
 
 /// Of two groups the older one has the smaller id, which lets a name server that knows neither tell which had its name first.
-pub(super) fn new_group_id() -> u64 {
+pub(crate) fn new_group_id() -> u64 {
     let age = raftmq_env::time::wall().duration_since(UNIX_EPOCH).unwrap_or_default();
     group_id(age, rand::random())
 }
@@ -413,6 +398,7 @@ fn join_request(member: &Member) -> wire::JoinRequest {
         run_id: member.run_id,
         feature_level: own.feature_level,
         version: own.version,
+        epoch: own.epoch,
     }
 }
 
@@ -427,6 +413,9 @@ async fn ask_to_join(member: &Member, contact: &str) -> Result<wire::JoinRespons
 
 /// Does what the group says.
 async fn heed(member: &Member, response: wire::JoinResponse) {
+    if member.is_member() && response.epoch > member.log.identity().epoch {
+        return member.rejoin_after_rollback(response.epoch).await;
+    }
     if !response.refusal.is_empty() {
         return match response.reason() {
             Reason::NotNow => (),
@@ -476,7 +465,7 @@ impl Member {
         let metrics = self.server_metrics();
         let recorded = metrics.membership_config.membership().get_node(&self.config.node_id);
         let is_recorded = recorded.is_some_and(|node| node.is_up_to_date(&self.own_node()));
-        self.is_member() && is_recorded && self.is_in_touch()
+        self.may_vote() && is_recorded && self.is_in_touch()
     }
 
     /// Whether no other node counts: there may be none that could recognize this one.
@@ -502,6 +491,10 @@ impl Member {
         let lag = committed.unwrap_or(0).saturating_sub(applied);
         if let Some(full) = self.full_disk() {
             full
+        } else if self.is_quarantined() {
+            "this node is rebuilding its state".to_owned()
+        } else if self.segments.peers.progress.total_bytes.load(Ordering::Relaxed) > 0 {
+            "this node is fetching segments".to_owned()
         } else if !is_voter || !self.is_member() {
             "this node is not a voter of its group".to_owned()
         } else if metrics.state == ServerState::Leader && !is_followed {
@@ -531,7 +524,7 @@ impl Member {
             None => false,
         };
         let recorded = stored.membership().get_node(&self.config.node_id);
-        is_committed && recorded.is_some_and(|node| node.volume_id == self.volume_id)
+        is_committed && recorded.is_some_and(|node| node.volume_id == self.log.identity().volume())
     }
 
     /// From here on the group counts on what this volume holds, also after a restart.
@@ -544,6 +537,22 @@ impl Member {
             self.note_trouble(SOURCE, String::new());
             self.raft.runtime_config().elect(self.may_lead());
         }
+    }
+
+    /// Gives up this node's identity, because its data directory is an older copy. It may have forgotten entries
+    /// that it acknowledged and votes that it cast, so it must not vote before it has caught up as a learner.
+    async fn rejoin_after_rollback(&self, recorded_epoch: u64) {
+        let epoch = self.log.identity().epoch;
+        tracing::error!(
+            epoch,
+            recorded_epoch,
+            "the data directory is an older copy: this node rejoins as a learner"
+        );
+        self.confirmed.store(false, Ordering::Release);
+        self.admitted.store(false, Ordering::Release);
+        self.raft.runtime_config().elect(false);
+        // A log that cannot be written ends the process.
+        let _ = self.log.give_up_identity().await;
     }
 
     /// The group does without this node, which must not disturb it.
@@ -605,12 +614,13 @@ impl Member {
 
     /// This node as the group should have it on record.
     pub(super) fn own_node(&self) -> Node {
-        self.config.own_node(self.volume_id.clone())
+        self.config.own_node(self.log.identity())
     }
 
     /// For whom messages to this node are.
     pub(crate) fn addressee(&self) -> Addressee {
-        Addressee::new(self.log.identity().group_id, self.config.node_id, &self.volume_id)
+        let identity = self.log.identity();
+        Addressee::new(identity.group_id, self.config.node_id, &identity.volume())
     }
 }
 

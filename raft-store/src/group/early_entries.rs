@@ -9,7 +9,6 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use futures::Stream;
@@ -23,13 +22,10 @@ use tonic::Status;
 use tonic::Streaming;
 
 use super::RaftConfig;
-use crate::commit_log::CommitLog;
-use crate::commit_log::LogPosition;
 use crate::network::Addressee;
 use crate::network::ChunkStream;
 use crate::network::PEER_MESSAGE_BYTES_MAX;
-use crate::network::read_log;
-use crate::snapshot::SnapshotDirectory;
+use crate::segments::Segments;
 use crate::types::NodeId;
 
 /// What takes less does not wait for other nodes: then the peer port stays closed until Raft runs.
@@ -48,36 +44,23 @@ type Answer<T> = Result<Response<T>, Status>;
 /// What a node can answer with its log alone.
 #[derive(Clone)]
 pub(super) struct EarlyEntries {
-    log: CommitLog,
-    snapshots: SnapshotDirectory,
+    segments: Arc<Segments>,
     node_id: NodeId,
     address: String,
-    bytes_per_second: Arc<AtomicU64>,
-    /// The last entry that is known to be committed.
-    committed: Option<LogPosition>,
+    /// The entries before this index are known to be committed.
+    committed_next: u64,
 }
 
 impl EarlyEntries {
-    pub(super) fn new(
-        config: &RaftConfig,
-        log: &CommitLog,
-        snapshots: &SnapshotDirectory,
-        committed: Option<LogPosition>,
-    ) -> Self {
-        Self {
-            log: log.clone(),
-            snapshots: snapshots.clone(),
-            node_id: config.node_id,
-            address: config.peer_listen.clone(),
-            bytes_per_second: config.transfer_bytes_per_second.clone(),
-            committed,
-        }
+    pub(super) fn new(config: &RaftConfig, segments: &Arc<Segments>, committed_next: u64) -> Self {
+        let (node_id, address) = (config.node_id, config.peer_listen.clone());
+        Self { segments: segments.clone(), node_id, address, committed_next }
     }
 
     /// Waits for `step`, a part of the start of this node, and serves entries meanwhile if that takes long.
     pub(super) async fn serve_during<T>(self, mut step: impl Future<Output = T> + Unpin) -> T {
         // Nobody asks a node that is alone.
-        if !self.log.can_rejoin() {
+        if !self.segments.log.can_rejoin() {
             return step.await;
         }
         if let Ok(done) = tokio::time::timeout(WITHOUT_WAIT, &mut step).await {
@@ -127,23 +110,13 @@ pub(super) fn volume_of(refusal: &Status) -> Option<&str> {
 
 #[tonic::async_trait]
 impl Peer for EarlyEntries {
-    type ReadLogStream = ChunkStream<wire::LogChunk>;
-
-    async fn read_log(
-        &self,
-        request: Request<wire::ReadLogRequest>,
-    ) -> Answer<Self::ReadLogStream> {
-        let identity = self.log.identity();
+    async fn read_log(&self, request: Request<wire::ReadLogRequest>) -> Answer<wire::LogChunk> {
+        let identity = self.segments.log.identity();
         let own = Addressee::new(identity.group_id, self.node_id, &identity.volume());
         own.check_group(request.metadata())?;
         net::keep_connection(&request);
-        // Otherwise what this log lacks would count as deleted by retention.
-        if !identity.is_member || self.log.missing().is_some() {
-            return refused();
-        }
-        let rate = self.bytes_per_second.clone();
-        let request = request.into_inner();
-        Ok(Response::new(read_log(&self.log, &self.snapshots, rate, self.committed, request)))
+        let chunk = self.segments.serve(request.into_inner(), self.committed_next).await;
+        chunk.map(Response::new).map_err(|error| Status::unavailable(error.to_string()))
     }
 
     type AppendStream = Pin<Box<dyn Stream<Item = Result<wire::AppendResponse, Status>> + Send>>;
@@ -177,10 +150,12 @@ impl Peer for EarlyEntries {
         refused()
     }
 
+    type OfferSnapshotStream = ChunkStream<wire::SnapshotOffer>;
+
     async fn offer_snapshot(
         &self,
         _: Request<wire::OfferSnapshotRequest>,
-    ) -> Answer<wire::SnapshotOffer> {
+    ) -> Answer<Self::OfferSnapshotStream> {
         refused()
     }
 
@@ -203,7 +178,7 @@ impl Peer for EarlyEntries {
     ) -> Answer<wire::NodeStatusResponse> {
         refused().map_err(|mut refusal: Status| {
             // Hexadecimal digits always are a value.
-            if let Ok(volume) = self.log.identity().volume().parse() {
+            if let Ok(volume) = self.segments.log.identity().volume().parse() {
                 refusal.metadata_mut().insert(VOLUME, volume);
             }
             refusal
@@ -214,8 +189,11 @@ impl Peer for EarlyEntries {
 #[cfg(all(test, not(feature = "simulation")))]
 mod tests {
     use super::*;
+    use crate::commit_log::CommitLog;
     use crate::commit_log::LogConfig;
     use crate::group::bootstrap::try_status;
+    use crate::segments::Throttle;
+    use crate::segments::object_store::ObjectStore;
 
     /// Otherwise another process gets its node id.
     #[tokio::test]
@@ -226,14 +204,29 @@ mod tests {
         // While this is held no other test gets the number, and it is free at another address.
         let held = net::Listener::bind("127.0.0.1:0").unwrap();
         let free = std::net::SocketAddr::from(([127, 0, 0, 2], held.local_addr().unwrap().port()));
-        let starting = EarlyEntries {
-            log: log.clone(),
-            snapshots: SnapshotDirectory::open(directory.path().join("snapshots")).unwrap(),
+        let config = RaftConfig {
+            cluster: "cluster".to_owned(),
+            group: "group".to_owned(),
             node_id: 1,
-            address: free.to_string(),
-            bytes_per_second: Arc::default(),
-            committed: None,
+            directory: directory.path().to_owned(),
+            members: Vec::new(),
+            peer_listen: free.to_string(),
+            client_address: String::new(),
+            remoting_port: 0,
+            flush: crate::FlushMode::Sync,
+            segment_bytes: 1 << 20,
+            heartbeat: Duration::ZERO,
+            election: Default::default(),
+            transfer_bytes_per_second: Arc::default(),
+            scrub_interval: Duration::MAX,
+            tier_to: None,
+            tier_cache_bytes: 0,
+            settings: Default::default(),
+            feature_level: 1,
+            on_fatal: Arc::new(|error| panic!("{error}")),
         };
+        let objects = Arc::new(ObjectStore::new(None, 0, Throttle::new(Arc::default())).unwrap());
+        let starting = EarlyEntries::new(&config, &Segments::new(&config, &log, &objects, None), 0);
         let serving = tokio::spawn(starting.serve());
         // Until it listens.
         let mut told = None;

@@ -1,5 +1,5 @@
-//! Installs a snapshot that the leader offers: fetches the files and entries that this node lacks, then hands
-//! the snapshot to Raft.
+//! Installs a snapshot that the leader offers: fetches its files, then hands it to Raft. The
+//! segments that its manifest names are fetched afterwards, by the repair task.
 //!
 //! One task owns all of it. It does not end with the connection of the leader: a leader that asks again joins
 //! it. An offer of another snapshot is refused until it has ended.
@@ -7,10 +7,8 @@
 //! What has arrived stays when an installation fails or is refused: the next offer, also of another leader, goes
 //! on with it. It is deleted once the log has brought this node just as far.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::io::Write;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,14 +18,15 @@ use tonic::Code;
 use tonic::Status;
 
 use super::Member;
-use crate::commit_log::FlushMode;
+use crate::commit_log::LogPosition;
+use crate::commit_log::format;
 use crate::files::is_full;
-use crate::repair::Peers;
+use crate::segments::Peers;
+use crate::segments::Segments;
 use crate::snapshot::Incoming;
 use crate::snapshot::SnapshotDirectory;
 use crate::snapshot::SnapshotFiles;
 use crate::types;
-use crate::types::NodeId;
 use crate::types::Vote;
 
 /// Between two looks for a snapshot that is no longer needed.
@@ -130,7 +129,7 @@ impl Member {
                     // It writes files.
                     raftmq_env::task::spawn_reading(async move {
                         let result = run(&member, vote, &offer).await;
-                        member.peers.progress.begin(0);
+                        member.segments.request_survey();
                         let outcome = result.map_err(|error| match error.kind() {
                             io::ErrorKind::InvalidData => (Code::DataLoss, error.to_string()),
                             _ => (Code::Unavailable, error.to_string()),
@@ -160,127 +159,81 @@ async fn run(
 ) -> io::Result<wire::Vote> {
     let last = offer.last_log_id.map_or(0, |id| id.index);
     let applied = member.shared.applied().index();
-    let (files, left_out) = if applied >= last {
-        // Installed before the leader heard of it: Raft only has to say so.
-        (member.incoming.describe(offer)?, None)
-    } else {
-        fetch(member, offer).await?
+    let files = match applied >= last {
+        // It was installed before the leader heard of it. Raft only has to say so.
+        true => member.incoming.describe(offer)?,
+        false => fetch(&member.segments, &member.incoming, &member.snapshots, offer).await?,
     };
     let response = member.raft.install_full_snapshot(vote, files.into_snapshot()?).await;
     let response = response.map_err(io::Error::other)?;
-    match response.vote == vote {
-        true => member.incoming.remove()?,
-        // Another node leads by now, and its offer needs the same entries.
-        false => member.incoming.reopen()?,
-    }
-    if let Some(index) = left_out {
-        // From now on it is reported, and looked for, as any damaged entry that somebody reads.
-        let _ = member.log.read(index);
+    if response.vote == vote {
+        // Raft resets the log after it has responded, and the reset needs what `fetch` found out.
+        while member.log.next_index() <= last && member.metrics().running_state.is_ok() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        member.log.flush().await?;
+        member.incoming.remove()?;
+    } else {
+        // Another node leads by now.
+        member.incoming.reopen()?;
     }
     Ok(types::vote_to_wire(&response.vote))
 }
 
-/// Fetches everything that this node lacks of `offer`. Returns the first entry that it had to leave out, too.
-async fn fetch(
-    member: &Arc<Member>,
+/// Fetches the snapshot of `offer`, and marks it as complete. From then on, a start installs it.
+pub(super) async fn fetch(
+    segments: &Segments,
+    incoming: &Incoming,
+    snapshots: &SnapshotDirectory,
     offer: &wire::SnapshotOffer,
-) -> io::Result<(SnapshotFiles, Option<u64>)> {
-    let incoming = &member.incoming;
-    let offered = offer.message_first_index..offer.last_log_id.map_or(0, |id| id.index + 1);
-    // What arrives may take as much room.
-    Box::pin(member.delete_like(&offer.source_address, offered.start)).await;
-    let mut keep = own_entries(member, offer).await?;
-    if keep.is_empty() && !offer.lacks_messages {
-        drop_useless_entries(member).await?;
-    }
-    let table_bytes: u64 = offer.files.iter().map(|file| file.size_bytes).sum();
-    member.peers.progress.begin(offer.log_bytes + table_bytes);
-    tracing::info!(?offered, ?keep, table_bytes, "fetching a snapshot");
-    incoming.begin(offer)?;
+) -> io::Result<SnapshotFiles> {
+    let last = LogPosition::from(offer.last_log_id.unwrap_or_default());
+    let keep_before = common_end(segments, &offer.source_address, last).await?;
+    tracing::info!(?last, keep_before, source = offer.source_address, "fetching a snapshot");
+    fetch_tables(&segments.peers, incoming, snapshots, offer).await?;
+    incoming.finish(offer, keep_before)
+}
 
-    let mut left_out = None;
-    let mut staged = incoming.staged_log(&member.log)?;
-    staged.drop_outside(offered.clone())?;
-    staged.drop_overlapping(&keep)?;
-    let older = offered.start..keep.start;
-    for part in [older, keep.end.max(offered.start)..offered.end] {
-        if part.is_empty() {
-            continue;
-        }
-        let exists = loop {
-            let authorities = authorities(member, offer)?;
-            match member.peers.fetch(&mut staged, part.clone(), authorities).await {
-                Ok(exists) => break exists,
-                Err(error) => match staged.next_missing(part.clone()) {
-                    Some(index) if is_lost(member, offer, index).await? => {
-                        tracing::error!(index, %error, "going on without an entry that no node has");
-                        staged.leave_out(index)?;
-                        left_out = left_out.or(Some(index));
-                    }
-                    _ => return Err(error),
-                },
-            }
+/// Returns the index after the last entry that this log has in common with the committed log of the node at
+/// `address`, up to `last`. These entries stay: this node may hold one of the copies that a quorum counted on.
+///
+/// # Errors
+/// That node lacks entries that this one may have, so they can be neither verified nor dropped.
+async fn common_end(segments: &Segments, address: &str, last: LogPosition) -> io::Result<u64> {
+    let log = &segments.log;
+    let mut differs = log.next_index().min(last.index + 1);
+    // Purged and applied entries are committed.
+    let mut common = log.raft_first().max(segments.applied_next());
+    // The search continues from `low`, after an entry that cannot be compared.
+    let (mut low, mut lacked) = (common, None);
+    // Usually all entries are the same, so the search starts with the last one.
+    let mut index = differs.saturating_sub(1);
+    while low < differs {
+        let request = wire::ReadLogRequest {
+            first_index: index,
+            next_index: index + 1,
+            following: None,
+            only_local: true,
         };
-        // Retention went on meanwhile: nothing before the first entry that exists belongs to the log.
-        if exists.start > part.start && part.start >= keep.start {
-            keep = 0..0;
+        let mut chunk = segments.peers.read(address, request).await?;
+        let own = log.fetch_range(index, index + 1, 0).await.unwrap_or_default();
+        let theirs = format::decode_frame(&mut chunk.frames).ok().map(|it| it.term);
+        match (own.first().map(|(own, _)| own.term), theirs) {
+            (Some(own), _) if Some(own) == theirs || own == last.term => {
+                (common, low, lacked) = (index + 1, index + 1, None)
+            }
+            (Some(_), Some(_)) => differs = index,
+            (Some(_), None) if !chunk.expired => (low, lacked) = (index + 1, Some(index)),
+            _ => low = index + 1,
         }
+        index = low.midpoint(differs);
     }
-    fetch_tables(&member.peers, incoming, &member.snapshots, offer).await?;
-    Ok((incoming.finish(offer, keep)?, left_out))
-}
-
-/// Whether the leader and all other members answer that they do not have the entry at `index`.
-async fn is_lost(member: &Member, offer: &wire::SnapshotOffer, index: u64) -> io::Result<bool> {
-    let others = others(member, offer)?.into_iter().map(|(_, address)| address);
-    let asked: BTreeSet<String> = others.chain([offer.source_address.clone()]).collect();
-    for address in &asked {
-        if !member.peers.has_lost(address, index).await {
-            return Ok(false);
-        }
+    match lacked {
+        Some(index) => Err(io::Error::other(format!(
+            "{address} lacks log entry {index}, of which this node may have the last copy"
+        ))),
+        None => Ok(common),
     }
-    Ok(true)
-}
-
-/// The nodes that know which entries retention has deleted: the leader, or all members if the leader has lost entries.
-fn authorities(member: &Member, offer: &wire::SnapshotOffer) -> io::Result<Vec<(NodeId, String)>> {
-    if !offer.lacks_messages {
-        let leader = offer.vote.map(|vote| (vote.node_id, offer.source_address.clone()));
-        return Ok(leader.into_iter().collect());
-    }
-    others(member, offer)
-}
-
-/// The other members, as the snapshot has them.
-fn others(member: &Member, offer: &wire::SnapshotOffer) -> io::Result<Vec<(NodeId, String)>> {
-    let membership = member.incoming.describe(offer)?.meta()?.last_membership;
-    let nodes = membership.membership().nodes().filter(|(id, _)| **id != member.config.node_id);
-    Ok(nodes.map(|(id, node)| (*id, node.peer_address.clone())).collect())
-}
-
-/// The entries of this node's log that the group has, too, or had. What was applied here is committed, so the
-/// others have the same; but with `flush = async` they may have lost it.
-async fn own_entries(member: &Member, offer: &wire::SnapshotOffer) -> io::Result<Range<u64>> {
-    let Some(applied) = member.shared.applied().position else { return Ok(0..0) };
-    if applied.index + 1 < offer.message_first_index {
-        return Ok(0..0);
-    }
-    let is_kept = match offer.lacks_messages {
-        false => member.peers.has(&offer.source_address, applied).await?,
-        // It cannot tell.
-        true => member.config.flush == FlushMode::Sync,
-    };
-    Ok(if is_kept { member.log.message_first()..applied.index + 1 } else { 0..0 })
-}
-
-/// Makes room: the group has deleted everything that this node has applied.
-async fn drop_useless_entries(member: &Member) -> io::Result<()> {
-    let Some(applied) = member.shared.applied().position else { return Ok(()) };
-    if member.log.last().is_some_and(|last| last.index >= applied.index) {
-        member.log.purge(applied).await?;
-        member.log.delete_before(applied.index + 1).await?;
-    }
-    Ok(())
 }
 
 /// Fetches the tables that `offer` names, and reads all of them.
@@ -290,7 +243,11 @@ pub(super) async fn fetch_tables(
     snapshots: &SnapshotDirectory,
     offer: &wire::SnapshotOffer,
 ) -> io::Result<()> {
-    fetch_files(peers, incoming, offer).await?;
+    peers.progress.begin(offer.files.iter().map(|file| file.size_bytes).sum());
+    incoming.begin(offer)?;
+    let fetched = fetch_files(peers, incoming, offer).await;
+    peers.progress.begin(0);
+    fetched?;
     let Err(error) = snapshots.check(&incoming.describe(offer)?) else { return Ok(()) };
     if is_full(&error) {
         return Err(error);
@@ -315,13 +272,13 @@ async fn fetch_files(
             snapshot_id: offer.snapshot_id.clone(),
             name: file.name.clone(),
         };
-        let answer = peers.arrival(client.read_snapshot_file(request)).await?;
+        let answer = peers.response(client.read_snapshot_file(request)).await?;
         let mut chunks = answer.into_inner();
-        while let Some(chunk) = peers.arrival(chunks.message()).await? {
+        while let Some(chunk) = peers.response(chunks.message()).await? {
             if chunk.crc32c != crc32c::crc32c(&chunk.data) {
                 return Err(io::Error::other(format!("{} arrived damaged", file.name)));
             }
-            peers.take(chunk.data.len())?;
+            peers.reserve(chunk.data.len())?;
             written.write_all(&chunk.data)?;
         }
         incoming.complete(file, written)?;

@@ -113,7 +113,7 @@ async fn current(member: &Member, known: &Leadership) -> Leadership {
     let term = metrics.vote.leader_id.term;
     match metrics.current_leader {
         Some(leader) if leader == member.config.node_id => {
-            if metrics.state != ServerState::Leader {
+            if metrics.state != ServerState::Leader || member.is_quarantined() {
                 return Leadership::None;
             }
             if *known == (Leadership::Local { term }) {
@@ -121,7 +121,11 @@ async fn current(member: &Member, known: &Leadership) -> Leadership {
             }
             // Waits until the first entry of this term is applied, and so everything before it.
             match member.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
-                Ok(_) => Leadership::Local { term },
+                Ok(_) => {
+                    let bytes = member.shared.applied().open_segment.bytes;
+                    member.unsealed_bytes.store(bytes, std::sync::atomic::Ordering::Relaxed);
+                    Leadership::Local { term }
+                }
                 Err(error) => {
                     tracing::debug!(%error, "not serving yet");
                     Leadership::None

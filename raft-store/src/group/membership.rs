@@ -140,6 +140,7 @@ impl Member {
         let leader = self.directory.get(leader_id).unwrap_or_default();
         let is_founding = refusal.is_empty() && stored.log_id().is_some_and(|id| id.index == 0);
         let founding = is_founding.then(|| types::membership_to_wire(stored.membership()));
+        let recorded = stored.membership().get_node(&request.node_id);
         wire::JoinResponse {
             is_voter: refusal.is_empty()
                 && stored.membership().voter_ids().any(|id| id == request.node_id),
@@ -150,6 +151,7 @@ impl Member {
             founding_membership: founding.map_or_else(Vec::new, |it| it.encode_to_vec()).into(),
             leader_id,
             leader_term: metrics.vote.leader_id.term,
+            epoch: recorded.filter(|it| it.volume_id == request.volume_id).map_or(0, |it| it.epoch),
         }
     }
 
@@ -334,6 +336,12 @@ fn joining(request: &wire::JoinRequest, known: &Node) -> Node {
         volume_id: request.volume_id.clone(),
         feature_level: request.feature_level,
         version: request.version.clone(),
+        // The epoch of a volume never falls, so an older copy cannot erase the evidence.
+        epoch: if known.volume_id == request.volume_id {
+            known.epoch.max(request.epoch)
+        } else {
+            request.epoch
+        },
         ..known.clone()
     }
 }
@@ -387,10 +395,10 @@ pub(crate) async fn connects(address: &str) -> bool {
 }
 
 /// Whether `node` itself answers at the address that it has given.
-pub(super) async fn answers_as(node: &Node) -> Result<(), String> {
+pub(super) async fn answers_as(node: &Node) -> Result<wire::NodeStatusResponse, String> {
     let address = &node.peer_address;
     match ask_status(address).await {
-        Ok(status) if status.volume_id == node.volume_id => Ok(()),
+        Ok(status) if status.volume_id == node.volume_id => Ok(status),
         Ok(status) => Err(format!("node {} answers at {address}", status.node_id)),
         Err(why) => Err(format!("nobody answers at {address}: {why}")),
     }
@@ -462,13 +470,6 @@ impl RaftHandle {
         }
         if let Err(why) = answers_as(&node).await {
             return unusable(format!("gives an address that does not lead to it: {why}"));
-        }
-        if !member.log.can_rejoin()
-            && let Some((newest, _)) = member.log.closed_segments().pop()
-        {
-            // No other node can repair a damaged entry, so Raft would try to send it forever. A new node that gets a snapshot
-            // does not need the entries before it.
-            self.purge_before(newest.end, CHANGE_WAIT).await.map_err(ChangeError::Raft)?;
         }
         let change = ChangeMembers::AddNodes(BTreeMap::from([(node_id, node)]));
         member.change(*metrics.membership_config.log_id(), change).await?;
@@ -559,10 +560,6 @@ impl Member {
         };
         self.note_trouble("members", text.to_owned());
         if has_others != identity.has_others {
-            // Nobody is left who could supply it, and a single node does not start without its oldest segment.
-            if !has_others && let Some(missing) = self.log.missing() {
-                let _ = self.log.note_complete(missing).await;
-            }
             // A log that cannot be written ends the process.
             let _ = self.log.store_identity(Identity { has_others, ..identity }).await;
         }
@@ -592,6 +589,7 @@ pub(super) async fn reconcile(member: Arc<Member>) {
             last_indexes.clear();
             continue;
         };
+        member.track_followers(&metrics);
         last_indexes.push_back(metrics.last_log_index);
         let before =
             if last_indexes.len() > CAUGHT_UP_LOOKS { last_indexes.pop_front() } else { None };
@@ -616,13 +614,16 @@ pub(super) async fn reconcile(member: Arc<Member>) {
 
 /// Why a node would not help to commit anything now.
 async fn check_serving(member: &Member, metrics: &Metrics, node_id: NodeId) -> Result<(), String> {
+    let fetching = || Err(format!("node {node_id} is still fetching segments"));
     if node_id == member.config.node_id {
-        return Ok(());
+        return if member.segments.is_fetching() { fetching() } else { Ok(()) };
     }
     // Asked, since it may have died a moment ago: a change that lacks a majority cannot be taken back.
     let node = member.directory.get(node_id).unwrap_or_default();
-    answers_as(&node).await.map_err(|_| format!("node {node_id} does not answer"))?;
+    let status = answers_as(&node).await.map_err(|_| format!("node {node_id} does not answer"))?;
     match lag(metrics, node_id) {
+        // A snapshot has no message bodies, so the node is not a full copy yet.
+        _ if status.is_fetching => fetching(),
         (_, 0..=CAUGHT_UP_ENTRIES) => Ok(()),
         (_, lag) => Err(format!("node {node_id} lacks {lag} entries")),
     }

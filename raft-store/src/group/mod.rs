@@ -6,21 +6,19 @@
 
 mod backup;
 mod bootstrap;
-mod deletion;
 mod early_entries;
 mod install;
 mod leadership;
 mod lost_mark;
-mod lost_tables;
 mod membership;
-mod new_group;
 mod propose;
 mod read;
-mod remote;
-mod room;
+mod rebuild;
+mod reclaim;
 mod spare;
 mod start;
 mod status;
+mod tiering;
 mod watchdog;
 
 use std::collections::BTreeMap;
@@ -49,18 +47,14 @@ use tokio::sync::watch;
 use tonic::service::Routes;
 
 pub(crate) use self::bootstrap::ask_status;
+pub(crate) use self::bootstrap::new_group_id;
 use self::early_entries::EarlyEntries;
 pub use self::leadership::Leadership;
 pub use self::membership::Added;
 pub use self::membership::ChangeError;
 pub(crate) use self::membership::connects;
-pub(crate) use self::new_group::is_half_restored;
-pub(crate) use self::new_group::request as request_new_group;
-pub(crate) use self::new_group::reserve as reserve_for_new_group;
 pub use self::propose::ProposeError;
 pub use self::read::RecordPlace;
-use self::remote::RemoteLog;
-pub use self::remote::WrittenObject;
 pub(crate) use self::spare::has_room_for;
 pub(crate) use self::start::lock;
 pub use self::status::MemberInfo;
@@ -68,6 +62,7 @@ use crate::apply::Apply;
 use crate::commit_log::CommitLog;
 use crate::commit_log::FatalHandler;
 use crate::commit_log::FlushMode;
+use crate::commit_log::Identity;
 use crate::commit_log::LogPosition;
 use crate::commit_log::OpenError;
 use crate::feature_level;
@@ -77,13 +72,13 @@ use crate::network::Directory;
 use crate::network::Network;
 use crate::network::PEER_MESSAGE_BYTES_MAX;
 use crate::network::server::PeerService;
-use crate::repair;
-use crate::repair::Peers;
-use crate::repair::Repairer;
+use crate::segments;
+use crate::segments::Segments;
 use crate::snapshot::Incoming;
 use crate::snapshot::SnapshotDirectory;
 use crate::state::Applied;
 use crate::state::StateStore;
+use crate::state_machine::Replica;
 use crate::state_machine::Shared;
 use crate::state_machine::StateMachine;
 use crate::types::Node;
@@ -117,15 +112,15 @@ pub struct RaftConfig {
     pub remoting_port: u32,
     /// When an append counts as done.
     pub flush: FlushMode,
-    /// Size at which a segment is closed.
+    /// The size at which this node seals a segment when it leads.
     pub segment_bytes: u64,
     /// How often a leader shows that it is alive.
     pub heartbeat: Duration,
     /// Shortest and longest time from the end of a leader's lease until a follower stands for election. The
     /// longest one is also the length of the lease of a silent leader.
     pub election: (Duration, Duration),
-    /// Most bytes a second that this node sends to another one that fetches a snapshot or old entries. 0: no bound. A
-    /// change counts at once.
+    /// The limit for all bulk transfers of this node together: snapshots, segments, backups and the object store. 0 means
+    /// no limit. A change takes effect at once.
     pub transfer_bytes_per_second: Arc<AtomicU64>,
     /// Time in which all closed segments are read once, to find damage.
     pub scrub_interval: Duration,
@@ -143,12 +138,13 @@ pub struct RaftConfig {
 
 impl RaftConfig {
     /// This node as the group should have it on record.
-    fn own_node(&self, volume_id: String) -> Node {
+    fn own_node(&self, identity: Identity) -> Node {
         Node {
             peer_address: self.own_peer_address(),
             client_address: self.client_address.clone(),
             remoting_port: self.remoting_port,
-            volume_id,
+            volume_id: identity.volume(),
+            epoch: identity.epoch,
             feature_level: self.feature_level,
             version: feature_level::VERSION.to_owned(),
             ..Node::default()
@@ -202,6 +198,17 @@ pub enum StartError {
         /// Last applied index.
         applied: u64,
     },
+    /// An entry that must be applied cannot be read, and the node has no peer.
+    #[error(
+        "log entry {index} must be applied, and cannot be read ({why}). Nothing was changed. This group has no other node \
+         that could supply it: restore the data directory from a backup, or see what `raftmq cluster recover` can save"
+    )]
+    EntryLost {
+        /// The index of the entry.
+        index: u64,
+        /// What is wrong with it.
+        why: String,
+    },
     /// Log and tables are of different groups.
     #[error(
         "the log and the tables are of different groups ({0}). Nothing was deleted, since this group has no other node: \
@@ -212,7 +219,7 @@ pub enum StartError {
     #[error(
         "neither the tables in {} nor a snapshot can be read ({why}), and the log does not reach back to its first \
          entry. The log is as it was. This group has no other node to copy from. If a newer version of raftmq wrote \
-         them, start that one again; otherwise restore the data directory from a backup",
+         them, start that one again; otherwise see what `raftmq cluster recover` can save, with a backup if you have one",
         directory.display()
     )]
     TablesLost {
@@ -243,15 +250,25 @@ impl StartError {
 /// Everything of a node that its services share.
 pub(crate) struct Member {
     pub(crate) config: RaftConfig,
-    pub(crate) volume_id: String,
     pub(crate) raft: Raft<TypeConfig, StateMachine>,
     pub(crate) log: CommitLog,
     pub(crate) shared: Arc<Shared>,
     pub(crate) incoming: Incoming,
     pub(crate) snapshots: SnapshotDirectory,
-    pub(crate) peers: Peers,
-    pub(crate) repairer: Repairer,
-    remote: Arc<RemoteLog>,
+    pub(crate) segments: Arc<Segments>,
+    replica: Arc<tokio::sync::Mutex<Replica>>,
+    /// The size at which this node seals a segment when it leads.
+    segment_bytes: u64,
+    /// While this node leads, the bytes that it has proposed since the last seal.
+    unsealed_bytes: AtomicU64,
+    /// While this node leads, the matched index of each follower and when it last changed.
+    followers: Mutex<BTreeMap<NodeId, (u64, raftmq_env::time::Instant)>>,
+    /// The commit index when this node began to catch up as a learner.
+    backlog_end: OnceLock<u64>,
+    /// Whether this node's state is wrong, and is being rebuilt.
+    is_quarantined: AtomicBool,
+    /// The members whose state hash was equal to this node's in the last comparison.
+    same_state_as: Mutex<Vec<NodeId>>,
     installation: Mutex<Option<install::Installation>>,
     pub(crate) runtime: raftmq_env::task::Handle,
     pub(crate) directory: Directory,
@@ -319,7 +336,17 @@ impl Member {
 
     /// Whether this node may stand for election.
     pub(crate) fn may_lead(&self) -> bool {
-        self.may_vote() && !self.log.may_lack_end()
+        self.may_vote() && !self.log.may_lack_end() && !self.is_quarantined()
+    }
+
+    fn is_quarantined(&self) -> bool {
+        self.is_quarantined.load(Ordering::Acquire)
+    }
+
+    fn set_quarantined(&self, is_quarantined: bool) {
+        self.is_quarantined.store(is_quarantined, Ordering::Release);
+        self.raft.runtime_config().elect(self.may_lead());
+        self.was_told.notify_one();
     }
 
     /// From now on this process takes part in elections, if it is a member.
@@ -344,9 +371,6 @@ impl Member {
     /// A leader has sent a sign of life.
     pub(crate) fn hear_leader(&self) {
         *self.heard_leader.lock() = Some(raftmq_env::time::Instant::now());
-        if !self.is_confirmed() {
-            self.confirm();
-        }
     }
 }
 
@@ -376,32 +400,20 @@ impl RaftGroup {
     }
 
     async fn open(config: RaftConfig, machine: Box<dyn Apply>) -> Result<Self, StartError> {
-        let remote = RemoteLog::new(config.tier_to.as_deref(), config.tier_cache_bytes)?;
-        let start::Opened { lock, log, incoming, snapshots, shared, tables } =
+        let start::Opened { lock, log, incoming, snapshots, shared, segments, segment_bytes } =
             start::open(&config).await?;
-        let peers = Peers::new(log.clone(), &config, Some(shared.clone()));
-        let repairer = Repairer::new(log.clone(), peers.clone(), config.directory.join("repair"));
-        let identity = log.identity();
-        let own = config.own_node(identity.volume());
+        let own = config.own_node(log.identity());
         // Before anything reads the tables: they may hold what this version does not know.
         let membership = shared.store.membership()?;
         feature_level::check(membership.membership(), config.node_id, &own)
             .map_err(StartError::TooOld)?;
         let refused = Arc::new(OnceLock::new());
-        let state_machine = StateMachine::new(shared.clone(), machine, tables, snapshots.clone())?
+        let state_machine = StateMachine::new(shared.clone(), machine, snapshots.clone())?
             .apply_after_flush(log.clone())
             .for_node(config.node_id, own, refused.clone());
-        let mut log_store =
-            LogStore::new(log.clone(), Some(incoming.clone())).repaired_by(repairer.clone());
-        // Nobody can supply a damaged entry to a node that is alone. Once it is applied, Raft can do without.
-        if !log.can_rejoin()
-            && let Some(applied) = shared.applied().position
-            && !log_store.has_terms().await
-        {
-            tracing::error!(?applied, "entries of the log are damaged: their messages are lost");
-            log.purge(applied).await?;
-            snapshots.remove_before(log.purged())?;
-        }
+        let replica = state_machine.replica.clone();
+        let log_store =
+            LogStore::new(log.clone(), Some(incoming.clone())).backed_by(segments.clone());
 
         let threads = Threads::new("raft", RAFT_THREADS)?;
         let runtime = threads.handle().clone();
@@ -409,19 +421,18 @@ impl RaftGroup {
         let directory = Directory::default();
         let network = Network {
             log: log.clone(),
-            snapshots: snapshots.clone(),
             directory: directory.clone(),
             own_address: config.own_peer_address(),
-            progress: peers.progress.clone(),
             damage: Arc::default(),
+            unsent: log_store.unsent.clone(),
         };
         let damage = network.damage.subscribe();
         let node_id = config.node_id;
         let starting = runtime.spawn(async move {
             Raft::new(node_id, openraft_config, network, log_store, state_machine).await
         });
-        // Raft reads entries at its start, and waits for the repair of damaged ones.
-        let raft = EarlyEntries::new(&config, &log, &snapshots, shared.applied().position)
+        // Raft reads entries at its start, and waits for a peer that has the corrupt ones.
+        let raft = EarlyEntries::new(&config, &segments, shared.applied().next_index())
             .serve_during(starting)
             .await
             .map_err(|error| StartError::Raft(error.to_string()))?
@@ -429,15 +440,19 @@ impl RaftGroup {
 
         let member = Arc::new(Member {
             config,
-            volume_id: identity.volume(),
             raft,
             log,
             shared,
             incoming,
             snapshots,
-            peers,
-            repairer,
-            remote: Arc::new(remote),
+            segments,
+            replica,
+            segment_bytes,
+            unsealed_bytes: AtomicU64::new(0),
+            followers: Mutex::default(),
+            backlog_end: OnceLock::new(),
+            is_quarantined: AtomicBool::new(false),
+            same_state_as: Mutex::default(),
             installation: Mutex::new(None),
             runtime: runtime.clone(),
             directory,
@@ -460,12 +475,14 @@ impl RaftGroup {
         runtime.spawn(bootstrap::belong(member.clone()));
         runtime.spawn(lost_mark::settle(member.clone()));
         runtime.spawn(membership::reconcile(member.clone()));
-        runtime.spawn(repair::repair_found(member.repairer.clone()));
-        runtime.spawn(repair::scrub(member.repairer.clone(), member.config.scrub_interval));
+        member.segments.request_survey();
+        runtime.spawn(segments::repair_forever(member.segments.clone()));
+        runtime
+            .spawn(segments::scrub_forever(member.segments.clone(), member.config.scrub_interval));
         runtime.spawn(watchdog::watch_disk(member.clone()));
         runtime.spawn(spare::watch(member.clone()));
         runtime.spawn(install::tidy(member.clone()));
-        runtime.spawn(lost_tables::replace_damaged(member.clone(), damage));
+        runtime.spawn(rebuild::verify_forever(member.clone(), damage));
         Ok(Self { member, leadership, threads, _lock: lock })
     }
 
@@ -527,12 +544,11 @@ impl RaftGroup {
         tokio::select! {
             biased;
             // Raft and the log would wait for room.
-            () = until_full => {
-                tracing::warn!("the disk is full: stopping without a last flush");
-                drop(threads);
-            }
+            () = until_full => tracing::warn!("the disk is full: stopping without a last flush"),
             () = member.stop() => (),
         }
+        // The background tasks read the tables.
+        drop(threads);
         // RocksDB must not be closed by a thread that lives on while the process exits.
         member.shared.store.close();
     }
@@ -557,11 +573,11 @@ impl RaftHandle {
 
     /// Memory that caches and tables use: component, bytes.
     pub fn memory(&self) -> [(&'static str, u64); 4] {
-        let Member { log, shared, remote, .. } = &*self.member;
+        let Member { log, shared, segments, .. } = &*self.member;
         [
             ("newest_entries", log.tail_bytes() as u64),
             ("read_entries", shared.recent.bytes() as u64),
-            ("old_entries", remote.bytes()),
+            ("old_entries", segments.objects.cached_bytes()),
             ("tables", shared.store.memory_bytes()),
         ]
     }
@@ -591,6 +607,39 @@ impl RaftHandle {
     /// Whether the group has taken this node in. Until then it may lack anything, as after the loss of its disk.
     pub fn is_member(&self) -> bool {
         self.member.is_member()
+    }
+
+    /// Returns whether this node's state differs from that of its group, and is being rebuilt. The node must then
+    /// serve nothing from its own state.
+    pub fn is_quarantined(&self) -> bool {
+        self.member.is_quarantined()
+    }
+
+    /// Returns the entries that this node could obtain from no member and no object at its last attempt, and whose
+    /// loss has not been accepted.
+    pub async fn unavailable_entries(&self) -> Vec<std::ops::Range<u64>> {
+        let mut unavailable = self.member.segments.unavailable();
+        let count = unavailable.len();
+        if count == 0 {
+            return unavailable;
+        }
+        let unaccepted = self.look_up(move |store| {
+            let manifest = store.manifest();
+            unavailable.retain(|it| {
+                let is_accepted = manifest
+                    .next_lost(it.start)
+                    .is_some_and(|lost| lost.start <= it.start && it.end <= lost.end);
+                !is_accepted && it.end > manifest.first_index()
+            });
+            unavailable
+        });
+        let unaccepted = unaccepted.await;
+        if unaccepted.len() < count {
+            // The repairs that failed for these entries succeed now.
+            self.member.segments.objects.forget_read_failure();
+            self.member.segments.request_survey();
+        }
+        unaccepted
     }
 
     /// The id of the group; 0 while this node belongs to none.
@@ -655,7 +704,7 @@ fn openraft_config(config: &RaftConfig) -> Result<openraft::Config, StartError> 
         enable_pre_vote: Some(true),
         // Entries are batches of up to 1 MiB; the reader bounds an append in bytes.
         max_payload_entries: 256,
-        // Whoever lets Raft forget entries asks for a snapshot first (`deletion`).
+        // Whoever lets Raft forget entries asks for a snapshot first (`reclaim`).
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         // Not before `Member::confirm`.
@@ -664,8 +713,8 @@ fn openraft_config(config: &RaftConfig) -> Result<openraft::Config, StartError> 
         enable_leader_restore: Some(false),
         backoff: "50ms 100ms 200ms ...1s".to_owned(),
         // A member that comes back with another disk keeps its node id. It is a learner then, and messages
-        // name the disk for which they are. An older copy of a disk has the same id, so the leader does not notice
-        // what it lacks: operators must never start one (docs/operator-commands.md).
+        // name the disk for which they are. An older copy of a disk takes a new id when it finds that its epoch is
+        // behind the recorded one (`bootstrap`).
         allow_log_reversion: Some(true),
         ..Default::default()
     }

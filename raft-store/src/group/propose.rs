@@ -1,11 +1,14 @@
 //! Proposing entries.
 
+use std::sync::atomic::Ordering;
+
 use bytes::Bytes;
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 
 use super::RaftHandle;
 use crate::commit_log::format::BODY_BYTES_MAX;
+use crate::commit_log::format::FRAME_HEADER_BYTES;
 use crate::types::Body;
 use crate::types::Reply;
 use crate::types::TypeConfig;
@@ -42,6 +45,18 @@ pub enum ProposeError {
     Stopped(String),
 }
 
+impl super::Member {
+    /// Counts a proposed entry of `bytes`, and returns whether it fills the open segment.
+    fn seals_after(&self, bytes: u64) -> bool {
+        let seals =
+            self.unsealed_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes >= self.segment_bytes;
+        if seals {
+            self.unsealed_bytes.store(0, Ordering::Relaxed);
+        }
+        seals
+    }
+}
+
 impl RaftHandle {
     /// Replicates `body` and applies it; returns what applying it answered.
     ///
@@ -72,7 +87,8 @@ impl RaftHandle {
         let (responder, applied) = ProgressResponder::<TypeConfig, _>::complete_only();
         let submitted = raftmq_env::time::Instant::now();
         let raft = &self.member.raft;
-        raft.client_write_ff(Body::new(body), Some(responder))
+        let seals = self.member.seals_after((FRAME_HEADER_BYTES + body.len()) as u64);
+        raft.client_write_ff(Body::new(body).sealing(seals), Some(responder))
             .await
             .map_err(|fatal| ProposeError::Stopped(fatal.to_string()))?;
         Ok(async move {

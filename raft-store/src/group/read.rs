@@ -2,6 +2,8 @@
 //!
 //! Not here: files and checksums (`commit_log`), what a record is.
 
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,10 +12,18 @@ use tokio::sync::Semaphore;
 use super::RaftHandle;
 use crate::commit_log::ReadError;
 use crate::commit_log::format::FRAME_HEADER_BYTES;
+use crate::commit_log::format::Frame;
+use crate::segments::Frames;
+use crate::segments::Sources;
 use crate::state::StateStore;
 
-/// Longest wait for the repair of a damaged entry. The repair continues afterwards.
-const REPAIR_WAIT: Duration = Duration::from_secs(5);
+/// The timeout of a read from the object store. The request continues, and a retry finds it done.
+const OBJECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout of a read from a peer. It is shorter than clients wait beyond their polling time, so
+/// one such record does not cost them the rest of its batch.
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The number of entries that one caller obtains concurrently.
+const OBTAINED_TOGETHER: usize = 8;
 /// Threads that may wait for the disk at once. The runtime needs its others for different work.
 const READS_MAX: usize = 64;
 
@@ -32,7 +42,7 @@ pub struct RecordPlace {
 
 impl RaftHandle {
     /// Reads records, in the order of `places`. What is not in memory is read on a thread that may wait
-    /// for the disk; what is damaged is repaired from another node first; what is old may come from the object store.
+    /// for the disk; what this disk lacks comes from the object store or from another node.
     ///
     /// # Errors
     /// See [`Self::read_record`], for each.
@@ -56,12 +66,9 @@ impl RaftHandle {
             (found, places, records)
         };
         let (found, places, mut records) = on_reading_thread(read).await;
-        // All at once: together they take no longer than one.
-        let damaged = places.iter().zip(&mut records);
-        let damaged = damaged.filter(|(_, it)| matches!(it, Err(ReadError::Corrupt { .. })));
-        let repairs = damaged.map(|(place, record)| self.repair(place, record));
-        futures::future::join_all(repairs).await;
-        self.read_remote(&places, &mut records).await;
+        if records.iter().any(Result::is_err) {
+            Box::pin(self.obtain_records(&places, &mut records)).await;
+        }
         (found, records)
     }
 
@@ -74,28 +81,95 @@ impl RaftHandle {
         on_reading_thread(move || look_up(group.store())).await
     }
 
-    /// Reads a damaged `record` again after its repair, unless that takes long.
-    async fn repair(&self, place: &RecordPlace, record: &mut Result<Bytes, ReadError>) {
-        let damage = std::mem::replace(record, Err(ReadError::Absent { index: place.index }));
-        let Err(damage) = damage else { return };
-        let repairer = self.member.repairer.clone();
-        let mut repairing = self.member.runtime.spawn(async move { repairer.repair(damage).await });
-        match tokio::time::timeout(REPAIR_WAIT, &mut repairing).await {
-            Ok(Ok(repaired)) => *record = repaired.and_then(|()| self.read_local(place)),
-            // Only the wait ends.
-            _ => repairing.abort(),
+    /// Replaces the failed local reads among `records`. All of them share one deadline.
+    async fn obtain_records(
+        &self,
+        places: &[RecordPlace],
+        records: &mut [Result<Bytes, ReadError>],
+    ) {
+        let begun = tokio::time::Instant::now();
+        let mut failed = BTreeMap::<u64, Vec<usize>>::new();
+        for at in (0..places.len()).filter(|at| records[*at].is_err()) {
+            failed.entry(places[at].index).or_default().push(at);
+        }
+        let indexes = Vec::from_iter(failed.keys().copied());
+        for together in indexes.chunks(OBTAINED_TOGETHER) {
+            let mut reads = Vec::new();
+            for &index in together {
+                reads.push(self.obtain(index..index + 1, 0, begun));
+            }
+            for (index, obtained) in together.iter().zip(futures::future::join_all(reads).await) {
+                for &at in &failed[index] {
+                    let body = obtained
+                        .as_ref()
+                        .map(|frames| &frames[0].0.body)
+                        .map_err(ReadError::duplicate);
+                    let record = body.and_then(|body| record(&places[at], body));
+                    // A slice would keep a whole object in memory.
+                    records[at] = record.map(|it| Bytes::copy_from_slice(&it));
+                }
+            }
         }
     }
 
-    /// Reads a record. May wait for the disk, and for the object store.
+    /// Obtains at least the first of `entries`, unless the timeout since `begun` expires.
+    async fn obtain(
+        &self,
+        entries: Range<u64>,
+        bytes_max: usize,
+        begun: tokio::time::Instant,
+    ) -> Result<Frames, ReadError> {
+        let (segments, index) = (&self.member.segments, entries.start);
+        let (timeout, slow) = match self.member.config.tier_to.is_some()
+            && index < segments.log.message_first()
+        {
+            true => (OBJECT_TIMEOUT, segments.objects.slow()),
+            false => {
+                (PEER_TIMEOUT, format!("log entry {index} is on other nodes, which respond slowly"))
+            }
+        };
+        let obtained = segments.obtain(entries, bytes_max, Sources::All);
+        match tokio::time::timeout_at(begun + timeout, obtained).await {
+            Ok(Ok(frames)) if frames.is_empty() => Err(ReadError::Absent { index }),
+            Ok(obtained) => obtained.map_err(|error| error.into_read_error(index)),
+            Err(_) => Err(ReadError::Remote(slow)),
+        }
+    }
+
+    /// Reads a record. It blocks the thread on the disk, the object store or a peer.
     ///
     /// # Errors
     /// [`ReadError`]; a place outside its entry is [`ReadError::Absent`].
     pub fn read_record(&self, place: &RecordPlace) -> Result<Bytes, ReadError> {
-        match self.read_local(place) {
-            Err(ReadError::Absent { .. }) => self.wait_for_remote(place),
-            read => read,
+        self.read_local(place).or_else(|_| {
+            let frames = self.read_entries(place.index..place.index + 1, 0)?;
+            let (frame, _) = frames.first().ok_or(ReadError::Absent { index: place.index })?;
+            record(place, &frame.body).map(|record| Bytes::copy_from_slice(&record))
+        })
+    }
+
+    /// Returns consecutive entries from the start of `entries` on, about `bytes_max` of them. It blocks
+    /// the thread like [`Self::read_record`].
+    ///
+    /// # Errors
+    /// See [`ReadError`].
+    pub fn read_entries(
+        &self,
+        entries: Range<u64>,
+        bytes_max: usize,
+    ) -> Result<Vec<(Frame, Bytes)>, ReadError> {
+        let (local, group) =
+            (self.member.log.read_range(entries.start, entries.end, bytes_max), self.clone());
+        let index = entries.start;
+        if local.is_ok() {
+            return local;
         }
+        // This runs in a task, because a timer on this thread would panic when the runtime ends.
+        let obtain =
+            async move { group.obtain(entries, bytes_max, tokio::time::Instant::now()).await };
+        raftmq_env::task::block_on(self.member.runtime.spawn(obtain)).unwrap_or_else(|_| {
+            Err(ReadError::Remote(format!("log entry {index} is not on this disk")))
+        })
     }
 
     /// One read of a file covers many small entries. It keeps those that `places` needs.

@@ -1,8 +1,10 @@
 //! Opens the data of a node and makes its parts agree.
 //!
 //! Only the log is the truth. Tables are derived: when they are missing, damaged, at the wrong position or of another
-//! group, they are made again from the last snapshot and the log.
+//! group, they are replaced by the last snapshot or by a peer's, and the log is applied from there.
 
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::path::PathBuf;
@@ -14,15 +16,25 @@ use super::StartError;
 use super::bootstrap;
 use super::early_entries::EarlyEntries;
 use super::group_hash;
-use super::lost_tables;
-use super::new_group;
+use super::install;
+use super::rebuild;
 use super::spare;
 use crate::commit_log::CommitLog;
 use crate::commit_log::FlushMode;
 use crate::commit_log::LogConfig;
 use crate::commit_log::LogPosition;
+use crate::commit_log::VoteRecord;
+use crate::commit_log::format;
 use crate::files;
 use crate::group_file;
+use crate::log_store::LogStore;
+use crate::offline;
+use crate::segments::CHUNK_BYTES;
+use crate::segments::Segments;
+use crate::segments::Sources;
+use crate::segments::Throttle;
+use crate::segments::Unavailable;
+use crate::segments::object_store::ObjectStore;
 use crate::snapshot::Incoming;
 use crate::snapshot::SnapshotDirectory;
 use crate::state;
@@ -32,6 +44,8 @@ use raftmq_env::fs;
 
 /// Between two looks at a full disk.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause while no peer has what this node needs to start.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Without this much, RocksDB cannot open its tables.
 const FREE_BYTES_MIN: u64 = 1 << 20;
 /// Only closed segments can be deleted, so a small disk needs small ones.
@@ -39,8 +53,10 @@ const SEGMENTS_PER_DISK: u64 = 64;
 
 /// What a node makes from its log, or copies from another node.
 const DERIVED_DATA: [&str; 3] = ["state", "snapshots", "repair"];
-/// File that tells the next start to delete these.
-pub(super) const START_OVER: &str = "start-over";
+/// The directory of the snapshot that a running node fetches to rebuild its state.
+pub(super) const REBUILD: &str = "rebuild";
+/// File that tells the next start to delete the derived data.
+const START_OVER: &str = "start-over";
 
 /// What lies in the data directory.
 pub(super) struct Opened {
@@ -49,8 +65,9 @@ pub(super) struct Opened {
     pub(super) incoming: Incoming,
     pub(super) snapshots: SnapshotDirectory,
     pub(super) shared: Arc<Shared>,
-    /// Directory of the tables.
-    pub(super) tables: PathBuf,
+    pub(super) segments: Arc<Segments>,
+    /// The size at which this node seals a segment when it leads.
+    pub(super) segment_bytes: u64,
 }
 
 /// Opens it as soon as the disk has room.
@@ -76,12 +93,13 @@ async fn open_now(config: &RaftConfig) -> Result<Opened, StartError> {
     let Some(lock) = lock(&config.directory)? else {
         return Err(StartError::InUse(config.directory.clone()));
     };
-    clear_places(&config.directory);
-    let incoming = Incoming::new(config.directory.join("incoming"));
-    // A new group has no other node from which this one could copy the tables.
-    if !new_group::is_requested(&config.directory) {
-        finish_start_over(&config.directory, &incoming)?;
+    if !offline::finish_recovery(&config.directory)? {
+        return Err(StartError::Restoring(config.directory.clone()));
     }
+    clear_places(&config.directory);
+    files::remove_if_there(&config.directory.join(REBUILD))?;
+    let incoming = Incoming::new(config.directory.join("incoming"));
+    finish_start_over(&config.directory, &incoming)?;
     spare::release(&config.directory, fs::space(&config.directory)?)?;
     let (free_bytes, disk_bytes) = fs::space(&config.directory)?;
     if free_bytes < FREE_BYTES_MIN {
@@ -91,12 +109,10 @@ async fn open_now(config: &RaftConfig) -> Result<Opened, StartError> {
         directory: config.directory.join("log"),
         node_id: config.node_id,
         group_hash: group_hash(&config.cluster, &config.group),
-        segment_bytes: config.segment_bytes.min(disk_bytes / SEGMENTS_PER_DISK),
         flush: config.flush,
         can_rejoin: config.members.len() > 1,
         on_fatal: config.on_fatal.clone(),
     };
-    let new_group = new_group::begin(&config.directory, &log_config)?;
     let log = CommitLog::open(log_config)?;
     if is_log_apart(&config.directory)? {
         return Err(StartError::LogApart(config.directory.join("log")));
@@ -104,10 +120,12 @@ async fn open_now(config: &RaftConfig) -> Result<Opened, StartError> {
     let snapshots = SnapshotDirectory::open(config.directory.join("snapshots"))?;
     finish_install(&log, &incoming, &snapshots).await?;
     let tables = config.directory.join("state");
-    let all_tables = [group_file::live_tables(&tables), snapshots.tables()?].concat();
-    if let Some(group_id) = new_group {
-        all_tables.iter().try_for_each(|tables| group_file::claim(tables, group_id))?;
-    } else if !log.can_rejoin() {
+    let all_tables = [
+        group_file::live_tables(&tables),
+        snapshots.newest()?.iter().map(|it| it.tables()).collect(),
+    ]
+    .concat();
+    if !log.can_rejoin() {
         // The log may be the foreign part, and nobody else has these tables.
         let check = |tables: &PathBuf| group_file::check(tables, log.identity().group_id);
         all_tables.iter().try_for_each(check).map_err(|why| StartError::Mixed(why.to_string()))?;
@@ -118,12 +136,47 @@ async fn open_now(config: &RaftConfig) -> Result<Opened, StartError> {
         Box::pin(bootstrap::learn_group(config, &log)).await;
     }
     snapshots.remove_foreign(log.identity().group_id)?;
-    let shared = Arc::new(open_tables(config, &tables, &log, &snapshots, &incoming).await?);
-    if let Some(group_id) = new_group {
-        new_group::finish(config, &log, group_id).await?;
+    let throttle = Throttle::new(config.transfer_bytes_per_second.clone());
+    let objects =
+        Arc::new(ObjectStore::new(config.tier_to.as_deref(), config.tier_cache_bytes, throttle)?);
+    let opening =
+        Opening { config, log: &log, snapshots: &snapshots, incoming: &incoming, objects, tables };
+    let (shared, segments) = Box::pin(opening.state()).await?;
+    // Raft reads the terms of its entries when it starts, and needs none that are applied.
+    if let Some(applied) = shared.applied().position
+        && !LogStore::new(log.clone(), None).has_terms().await
+    {
+        tracing::warn!(?applied, "the log lacks applied entries: Raft continues after them");
+        log.purge(applied).await?;
     }
+    // Raft ends if its snapshot is older than its log. Without one, it builds another.
+    snapshots.remove_before(log.purged())?;
+    found_group(config, &log, &shared).await?;
     spare::keep(&config.directory);
-    Ok(Opened { lock, log, incoming, snapshots, shared, tables })
+    let segment_bytes = config.segment_bytes.min(disk_bytes / SEGMENTS_PER_DISK);
+    Ok(Opened { lock, log, incoming, snapshots, shared, segments, segment_bytes })
+}
+
+/// Makes this node the only member of a recovered group, whose snapshot names none. It is the counterpart of
+/// the first entry of a group that starts empty.
+async fn found_group(config: &RaftConfig, log: &CommitLog, shared: &Shared) -> io::Result<()> {
+    let has_members = shared.store.membership()?.nodes().next().is_some();
+    let is_new =
+        |last: &LogPosition| !has_members && !log.can_rejoin() && log.purged() == Some(*last);
+    let Some(last) = log.last().filter(is_new) else { return Ok(()) };
+    let node_id = config.node_id;
+    // The next term is later than that of every entry.
+    log.store_vote(VoteRecord { term: last.term, node_id, committed: false }).await?;
+    let nodes = BTreeMap::from([(node_id, config.own_node(log.identity()))]);
+    let membership = types::Membership::new(vec![BTreeSet::from([node_id])], nodes);
+    let payload = openraft::EntryPayload::Membership(membership.map_err(io::Error::other)?);
+    let entry = types::Entry { log_id: types::log_id(last.term, last.index + 1), payload };
+    log.append(vec![types::entry_frame(&entry)], |_| ()).await?;
+    let group_id = format!("{:016x}", log.identity().group_id);
+    let origin =
+        fs::read_to_string(config.directory.join(format!("group-{group_id}"))).unwrap_or_default();
+    tracing::warn!(target: "audit", group_id, ?origin, ?last, "this node begins a new group with the data of another one");
+    log.flush().await
 }
 
 /// Locks the data directory until the result is dropped. `None`: another process uses it.
@@ -159,7 +212,7 @@ fn is_log_apart(directory: &Path) -> io::Result<bool> {
 }
 
 /// Lets the next start begin without tables: these hold what the group has lost. The log stays, since other nodes may
-/// need it. Raft, or [`lost_tables`], cuts off what the group has gone on without.
+/// need it. Raft, or the snapshot of a peer, cuts off what the group has gone on without.
 pub(super) fn start_over(directory: &Path) -> io::Result<()> {
     let marker = directory.join(START_OVER);
     fs::File::create(&marker).map_err(|error| files::with_path(&marker, error))?.sync_all()?;
@@ -176,10 +229,7 @@ fn finish_start_over(directory: &Path, incoming: &Incoming) -> io::Result<()> {
     for name in DERIVED_DATA {
         files::remove_if_there(&directory.join(name))?;
     }
-    // Entries of one that is complete may be missing in the log, which had made room for them.
-    if incoming.arrived()?.is_none() {
-        incoming.remove()?;
-    }
+    incoming.remove()?;
     fs::remove_file(&marker)?;
     // Otherwise it may be back after a power cut, when there are new tables.
     fs::File::open(directory)?.sync_all()
@@ -192,130 +242,228 @@ async fn finish_install(
     snapshots: &SnapshotDirectory,
 ) -> io::Result<()> {
     if let Some(arrived) = incoming.arrived()? {
-        let last = arrived.files.meta()?.last_log_id.as_ref().map(types::position);
-        if let Some(last) = last.filter(|last| log.purged() < Some(*last)) {
-            tracing::info!(?last, "installing a snapshot that had arrived before the last stop");
-            snapshots.store_as_current(&arrived.files)?;
-            arrived.install_log(log, last).await?;
+        tracing::info!(last = ?arrived.files.last(), "installing a snapshot that has arrived");
+        snapshots.store_as_current(&arrived.files)?;
+        if let Some(last) = arrived.files.last().filter(|last| log.purged() < Some(*last)) {
+            log.reset_after(last, arrived.keep_before).await?;
         }
         return incoming.remove();
     }
     incoming.reopen()
 }
 
-/// Opens the tables, or makes them again if they do not fit the log.
-async fn open_tables(
-    config: &RaftConfig,
-    directory: &Path,
-    log: &CommitLog,
-    snapshots: &SnapshotDirectory,
-    incoming: &Incoming,
-) -> Result<Shared, StartError> {
-    loop {
-        if let Some(shared) = make_tables(config, directory, log, snapshots).await? {
-            // Raft ends if its snapshot is older than its log. Without one, it builds another.
-            snapshots.remove_before(log.purged())?;
-            return Ok(shared);
+/// A node that is looking for a state from which it can apply its log without skipping an entry.
+struct Opening<'a> {
+    config: &'a RaftConfig,
+    log: &'a CommitLog,
+    snapshots: &'a SnapshotDirectory,
+    incoming: &'a Incoming,
+    objects: Arc<ObjectStore>,
+    /// The directory of the tables.
+    tables: PathBuf,
+}
+
+impl Opening<'_> {
+    /// Returns such a state. If this node has none, it waits for a peer's and deletes nothing meanwhile.
+    async fn state(&self) -> Result<(Arc<Shared>, Arc<Segments>), StartError> {
+        let Self { config, log, objects, .. } = self;
+        // A peer's recent snapshot is preferred to replaying a long log from the object store.
+        let mut may_replay = !log.can_rejoin();
+        loop {
+            let mut needed = log.message_first().saturating_sub(1);
+            if let Some(shared) = self.own_tables(may_replay).await?.map(Arc::new) {
+                let segments = Segments::new(config, log, objects, Some(&shared));
+                let applied_next = shared.applied().next_index();
+                let early = EarlyEntries::new(config, &segments, applied_next);
+                let checking = Box::pin(first_unobtainable(&segments, applied_next));
+                match early.serve_during(checking).await {
+                    None => return Ok((shared, segments)),
+                    Some((index, why)) if !log.can_rejoin() => {
+                        return Err(StartError::EntryLost { index, why });
+                    }
+                    Some((index, why)) => {
+                        tracing::error!(
+                            index,
+                            why,
+                            "this node cannot apply an entry, and needs a later snapshot"
+                        );
+                        needed = index;
+                    }
+                }
+            } else if config.tier_to.is_some() {
+                needed = self
+                    .snapshots
+                    .newest()?
+                    .and_then(|own| own.last())
+                    .map_or(0, |own| own.index + 1);
+            }
+            // The node that has tables may need entries of this one before it can start.
+            let segments = Segments::new(&self.with_recorded_members(), log, objects, None);
+            let early = EarlyEntries::new(config, &segments, log.raft_first());
+            early.serve_during(Box::pin(self.copy_tables(&segments, needed))).await;
+            may_replay = true;
         }
-        // The node that has tables may need entries of this one before it can start.
-        let copying = Box::pin(lost_tables::copy(config, log, snapshots, incoming));
-        EarlyEntries::new(config, log, snapshots, log.purged()).serve_during(copying).await;
+    }
+
+    /// Returns the configuration with the members of the last snapshot, which may be newer.
+    fn with_recorded_members(&self) -> RaftConfig {
+        let mut config = self.config.clone();
+        if let Ok(Some(Ok(last))) = self.snapshots.newest().map(|last| last.map(|it| it.meta())) {
+            let nodes = last.last_membership.membership().nodes();
+            config.members.extend(nodes.map(|(id, node)| (*id, node.peer_address.clone())));
+        }
+        config
+    }
+
+    /// Asks each peer once for a snapshot that covers the entry at `needed`, and installs the first.
+    async fn copy_tables(&self, segments: &Segments, needed: u64) {
+        let Self { log, snapshots, incoming, .. } = *self;
+        if log.identity().group_id == 0 {
+            bootstrap::learn_group(&self.with_recorded_members(), log).await;
+        }
+        for (node_id, address) in segments.peers.all() {
+            let copy = async {
+                let (offer, _guard) =
+                    rebuild::request_snapshot(&segments.peers, &address, needed).await?;
+                install::fetch(segments, incoming, snapshots, &offer).await?;
+                finish_install(log, incoming, snapshots).await
+            };
+            match copy.await {
+                Ok(()) => return,
+                Err(error) => {
+                    tracing::error!(node_id, address, %error, "cannot copy the tables of this node")
+                }
+            }
+        }
+        tracing::error!("this node waits for one that has tables, and leaves its log as it is");
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+
+    /// Returns the newest of the live tables, the last snapshot and empty tables that the log continues.
+    /// `None` means that the tables must come from another node.
+    async fn own_tables(&self, may_replay: bool) -> Result<Option<Shared>, StartError> {
+        let Self { log, snapshots, tables, .. } = self;
+        let check = |tables: &PathBuf| group_file::check(tables, log.identity().group_id);
+        let checked = group_file::live_tables(tables).iter().try_for_each(check);
+        let live = unless_full(checked.and_then(|()| Shared::open(tables)))?;
+        let applied = live.as_ref().ok().and_then(|live| live.applied().position);
+        let newest = snapshots.newest()?;
+        let is_newest = applied.is_some() && applied >= newest.as_ref().and_then(|it| it.last());
+        if is_newest && self.continue_after(applied, may_replay).await? {
+            return Ok(Some(live?));
+        }
+        let mut why =
+            live.as_ref().err().map_or_else(|| "there are none".to_owned(), io::Error::to_string);
+        // The snapshot shares files with the live tables, and therefore their corruption.
+        let snapshot =
+            match newest.map(|it| unless_full(snapshots.check(&it).map(|()| it))).transpose()? {
+                Some(Err(error)) => {
+                    tracing::warn!(%error, "the last snapshot cannot be read");
+                    why = error.to_string();
+                    None
+                }
+                snapshot => snapshot.and_then(Result::ok),
+            };
+        let position = snapshot.as_ref().and_then(|it| it.last());
+        let is_usable = position.is_some() && self.continue_after(position, may_replay).await?;
+        if !is_usable
+            && applied.is_some()
+            && !is_newest
+            && self.continue_after(applied, may_replay).await?
+        {
+            snapshots.remove_all()?;
+            return Ok(Some(live?));
+        } else if !is_usable && !self.continue_after(None, may_replay).await? {
+            let lost = StartError::TablesLost { directory: tables.clone(), why };
+            return if log.can_rejoin() { Ok(None) } else { Err(lost) };
+        }
+        let shared = match live {
+            Ok(empty) if applied.is_none() => empty,
+            unusable => {
+                drop(unusable);
+                tracing::warn!(?applied, snapshot = ?position, why, "rebuilding the tables");
+                state::discard(tables)?;
+                Shared::open(tables)?
+            }
+        };
+        match snapshot.filter(|_| is_usable) {
+            Some(snapshot) => shared.restore(snapshots, &snapshot)?,
+            None => snapshots.remove_all()?,
+        }
+        Ok(Some(shared))
+    }
+
+    /// Makes Raft's log continue after tables that are at `position`. Returns `false`, and changes nothing, if
+    /// entries in between are missing. With `may_replay`, those in the object store count as present.
+    async fn continue_after(
+        &self,
+        position: Option<LogPosition>,
+        may_replay: bool,
+    ) -> Result<bool, StartError> {
+        let (log, next) = (self.log, position.map_or(0, |position| position.index + 1));
+        if let Some(applied) = position.filter(|_| position > log.last()) {
+            // An entry is applied only when it is on this disk, so the log has lost its end.
+            let end = log.next_index();
+            if !log.can_rejoin() {
+                // With `flush = async`, a power cut takes the end of a log, but not the identity of the node.
+                let is_expected = self.config.flush == FlushMode::Async && log.identity().is_member;
+                let behind = StartError::LogBehindTables { next: end, applied: applied.index };
+                return if is_expected { Ok(false) } else { Err(behind) };
+            }
+            tracing::error!(
+                end,
+                applied = applied.index,
+                "the log lacks applied entries: this node rejoins as a learner"
+            );
+            log.give_up_identity().await?;
+            log.reset_after(applied, end).await?;
+            return Ok(true);
+        }
+        // Raft's log begins too late if the vote file was lost, or if the tables are old.
+        let raft_first = log.raft_first().max(log.message_first().min(log.next_index()));
+        if position >= log.purged() && next >= raft_first {
+            return Ok(true);
+        }
+        if let Some(gap) = log.first_gap(next..raft_first) {
+            let discovered = match may_replay {
+                true => self.objects.discover(log.identity().group_id, gap).await.unwrap_or(gap),
+                false => gap,
+            };
+            if log.first_gap(discovered..raft_first).is_some() {
+                return Ok(false);
+            }
+        }
+        log.begin_after(position).await?;
+        Ok(true)
     }
 }
 
-/// The tables, as they are or made again. `None`: they have to come from another node.
-async fn make_tables(
-    config: &RaftConfig,
-    directory: &Path,
-    log: &CommitLog,
-    snapshots: &SnapshotDirectory,
-) -> Result<Option<Shared>, StartError> {
-    let check = |tables: &PathBuf| group_file::check(tables, log.identity().group_id);
-    let checked = group_file::live_tables(directory).iter().try_for_each(check);
-    let opened = unless_full(checked.and_then(|()| Shared::open(directory)))?;
-    let applied = match &opened {
-        Ok(shared) => shared.applied().position,
-        Err(error) => {
-            tracing::warn!(%error, "the tables cannot be opened");
-            None
-        }
-    };
-    // What Raft needs is there, and the tables stand at one of these entries.
-    let fits = |position: Option<LogPosition>| {
-        position >= log.purged()
-            && position <= log.last()
-            && log.message_first() <= log.raft_first()
-    };
-    if opened.is_ok() && fits(applied) {
-        return Ok(Some(opened?));
-    }
-    let readable = unless_full(snapshots.readable())?;
-    if let Err(error) = &readable {
-        tracing::warn!(%error, "the last snapshot cannot be read");
-    }
-    let snapshot = readable.as_ref().ok().copied().flatten();
-    let is_new_group = new_group::is_requested(&config.directory);
-    let has_others = log.can_rejoin() && !is_new_group;
-    let known = applied.max(snapshot);
-    let (next, last) = (log.next_index(), log.last());
-    tracing::warn!(?applied, ?snapshot, ?last, "the tables do not fit the log");
-    match known {
-        // An operator has given up what is lost.
-        Some(known) if Some(known) > last && is_new_group => log.fill_up_to(known).await?,
-        Some(known) if Some(known) > last && has_others => {
-            // Entries are applied when they are on this disk, so some have been lost, unless the tables are those of
-            // another node.
-            if !log.expects(known) {
-                let what = match last {
-                    Some(_) => "the log lacks entries that were applied",
-                    None => "the log is gone",
-                };
-                tracing::error!(
-                    next,
-                    applied = known.index,
-                    "{what}: this node joins its group again as a learner"
-                );
-                metrics::counter!("raftmq_log_lost_total").increment(1);
-                log.give_up_identity().await?;
-                log.expect(known).await?;
+/// Reads all entries from `next` on, which Raft is about to apply, and waits for those that a peer may supply.
+/// Returns the first one that can never be obtained, and why.
+async fn first_unobtainable(segments: &Segments, mut next: u64) -> Option<(u64, String)> {
+    while next < segments.log.next_index() {
+        match segments.obtain(next..u64::MAX, CHUNK_BYTES, Sources::All).await {
+            Ok(frames) => {
+                for (frame, raw) in frames {
+                    if frame.kind == format::FrameKind::Placeholder {
+                        return Some((next, "its loss was accepted".to_owned()));
+                    } else if format::is_origin(&raw) {
+                        return Some((
+                            next,
+                            "only a snapshot has the result of this recovery".to_owned(),
+                        ));
+                    }
+                    next += 1;
+                }
             }
-            log.go_on_after(known).await?;
+            Err(error @ Unavailable::Unreachable(_)) if segments.log.can_rejoin() => {
+                tracing::error!(index = next, %error, "waiting for a node that has this log entry");
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+            Err(error) => return Some((next, error.to_string())),
         }
-        // With `flush = async`, a power cut takes the end of a log, but not the file that says who this node is.
-        Some(known)
-            if Some(known) > last
-                && (config.flush == FlushMode::Sync || !log.identity().is_member) =>
-        {
-            return Err(StartError::LogBehindTables { next, applied: known.index });
-        }
-        // The file that told where Raft begins is gone, or somebody has put an older snapshot there.
-        _ if known <= last
-            && known.map_or(0, |known| known.index + 1) >= log.complete_from()
-            && !fits(known) =>
-        {
-            log.begin_after(known).await?;
-        }
-        _ => (),
     }
-    let is_usable = opened.is_ok() && fits(applied);
-    if !is_usable && !fits(snapshot) && !fits(None) {
-        if has_others {
-            return Ok(None);
-        }
-        let why = opened.err().or(readable.err());
-        let why = why.map_or_else(|| "there are none".to_owned(), |error| error.to_string());
-        return Err(StartError::TablesLost { directory: directory.to_owned(), why });
-    }
-    if readable.is_err() {
-        snapshots.remove_all()?;
-    }
-    if is_usable {
-        return Ok(Some(opened?));
-    }
-    drop(opened);
-    tracing::warn!("rebuilding the tables");
-    state::discard(directory)?;
-    Ok(Some(Shared::open(directory)?))
+    None
 }
 
 /// Returns the error of a full disk at once: it does not mean that the data is damaged, which would be deleted.

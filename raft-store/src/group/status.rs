@@ -121,7 +121,7 @@ impl Member {
         let (certificate, certificate_ends_ms) =
             raftmq_env::net::first_certificate_to_end().unwrap_or_default();
         let clock = raftmq_env::time::wall().duration_since(UNIX_EPOCH);
-        let progress = &self.peers.progress;
+        let progress = &self.segments.peers.progress;
         let fetched_bytes = progress.bytes.load(Ordering::Relaxed);
         let fetch_total_bytes = progress.total_bytes.load(Ordering::Relaxed);
         let trouble = match &metrics.running_state {
@@ -132,14 +132,14 @@ impl Member {
                 fetch_total_bytes >> 20
             ),
             Ok(()) => {
-                let found = self.failed_installation().into_iter().chain(self.repairer.trouble());
+                let found = self.failed_installation().into_iter().chain(self.segments.trouble());
                 let known = self.trouble.lock();
                 Vec::from_iter(known.values().cloned().chain(found)).join("; ")
             }
         };
         wire::NodeStatusResponse {
             node_id,
-            volume_id: self.volume_id.clone(),
+            volume_id: self.log.identity().volume(),
             role: role.to_owned(),
             term: metrics.current_term.max(promised),
             leader_id: metrics.current_leader.filter(|_| !behind).unwrap_or(0),
@@ -191,7 +191,13 @@ impl Member {
             not_ready: self.not_ready(&metrics),
             certificate: certificate.display().to_string(),
             certificate_ends_ms,
-            deleted_before: self.deleted_before(),
+            // Without tiered storage, a node that has all its segments has deleted only expired ones.
+            deleted_before: match self.config.tier_to.is_none() && self.segments.is_complete() {
+                true => self.log.message_first(),
+                false => 0,
+            },
+            is_fetching: self.is_installing() || self.segments.is_fetching(),
+            same_state_as: self.same_state_as.lock().clone(),
         }
     }
 }

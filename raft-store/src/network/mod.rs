@@ -14,6 +14,7 @@ mod snapshot;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 use std::task::Context;
@@ -58,14 +59,10 @@ use tonic::service::interceptor::InterceptedService;
 
 pub(crate) use self::addressee::Addressee;
 pub(crate) use self::directory::Directory;
-pub(crate) use self::snapshot::CHUNK_BYTES;
 pub(crate) use self::snapshot::ChunkStream;
-pub(crate) use self::snapshot::Chunks;
-pub(crate) use self::snapshot::keep_to_rate;
-pub(crate) use self::snapshot::read_log;
+pub(crate) use self::snapshot::guarding;
+pub(crate) use self::snapshot::produce;
 use crate::commit_log::CommitLog;
-use crate::repair::Progress;
-use crate::snapshot::SnapshotDirectory;
 use crate::snapshot::SnapshotFiles;
 use crate::types;
 use crate::types::LogId;
@@ -101,12 +98,12 @@ const RESERVATION_WAIT: Duration = Duration::from_millis(50);
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(crate) log: CommitLog,
-    pub(crate) snapshots: SnapshotDirectory,
     pub(crate) directory: Directory,
     pub(crate) own_address: String,
-    pub(crate) progress: Arc<Progress>,
     /// What is wrong with the tables of this node, once it has noticed that. Empty before.
     pub(crate) damage: Arc<watch::Sender<String>>,
+    /// See [`crate::log_store::LogStore::unsent`].
+    pub(crate) unsent: Arc<AtomicU64>,
 }
 
 /// Says with each call for whom it is.
@@ -367,8 +364,19 @@ impl Connection {
         let input = WithoutSpareCommits::new(input);
         // Requests end with the answers. Otherwise this stream would continue and take requests meant for the next one.
         let (open, closed) = oneshot::channel::<()>();
+        // Raft would retry an unreadable entry forever. After an error, it sends a snapshot if that entry can be purged.
+        let (unsent, is_stuck) = (self.network.unsent.clone(), Arc::new(AtomicBool::new(false)));
+        let stuck = is_stuck.clone();
         let requests = input.map(move |rpc| {
             counter.fetch_add(1, Ordering::Relaxed);
+            let next = rpc.prev_log_id.map_or(0, |id| id.index + 1);
+            if rpc.entries.is_empty()
+                && unsent
+                    .compare_exchange(next, u64::MAX, Ordering::Relaxed, Ordering::Relaxed)
+                    .is_ok()
+            {
+                stuck.store(true, Ordering::Relaxed);
+            }
             append_to_wire(rpc)
         });
         let requests = net::stream_of_this_node(requests.take_until(closed));
@@ -398,7 +406,13 @@ impl Connection {
                 let open = item.is_ok().then_some(open);
                 Some((item, (answers, open, sent, received + 1)))
             });
-        Ok(Box::pin(results.inspect(self.note_answers())))
+        let results = results.inspect(self.note_answers()).then(move |result| {
+            let error = is_stuck
+                .load(Ordering::Relaxed)
+                .then(|| unreachable("the leader cannot read the next entry"));
+            std::future::ready(error.map_or(result, Err))
+        });
+        Ok(Box::pin(results))
     }
 
     /// For the answers to appends: each one shows that the member is alive.

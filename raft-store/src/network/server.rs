@@ -108,7 +108,7 @@ impl Peer for PeerService {
             leader.node_id = message.as_ref().and_then(|it| it.vote).map(|vote| vote.node_id);
             match append_from_wire(&leader.member, message?) {
                 Ok(request) => {
-                    leader.member.make_room(&request).await;
+                    leader.member.admit_backlog(&request).await;
                     Some((request, (incoming, leader)))
                 }
                 Err(status) => {
@@ -188,7 +188,9 @@ impl Peer for PeerService {
     ) -> Result<Response<wire::TransferLeaderResponse>, Status> {
         self.may_vote(&request)?;
         if !self.member.may_lead() {
-            return Err(Status::unavailable("this node may have lost the end of its log"));
+            return Err(Status::unavailable(
+                "this node may have lost the end of its log, or its state differs",
+            ));
         }
         let message = verified(request.into_inner())?;
         let vote = believable(&self.member, message.from_leader)?;
@@ -222,12 +224,14 @@ impl Peer for PeerService {
         Ok(Response::new(wire::SnapshotResponse { vote: Some(vote) }))
     }
 
+    type OfferSnapshotStream = ChunkStream<wire::SnapshotOffer>;
+
     async fn offer_snapshot(
         &self,
         request: Request<wire::OfferSnapshotRequest>,
-    ) -> Result<Response<wire::SnapshotOffer>, Status> {
+    ) -> Result<Response<Self::OfferSnapshotStream>, Status> {
         self.may_read(&request)?;
-        self.member.offer_snapshot(request.into_inner().first_index).await.map(Response::new)
+        self.member.offer_snapshot(request.into_inner().min_index).await.map(Response::new)
     }
 
     type ReadSnapshotFileStream = ChunkStream<wire::SnapshotFileChunk>;
@@ -240,14 +244,18 @@ impl Peer for PeerService {
         self.member.read_snapshot_file(&request.into_inner()).map(Response::new)
     }
 
-    type ReadLogStream = ChunkStream<wire::LogChunk>;
-
     async fn read_log(
         &self,
         request: Request<wire::ReadLogRequest>,
-    ) -> Result<Response<Self::ReadLogStream>, Status> {
+    ) -> Result<Response<wire::LogChunk>, Status> {
         self.may_read(&request)?;
-        self.member.read_log(request.into_inner()).map(Response::new)
+        // The state store is ahead of the log until the installation has reset the log.
+        if self.member.is_installing() {
+            return Err(Status::unavailable("this node is installing a snapshot"));
+        }
+        let applied_next = self.member.shared.applied().next_index();
+        let chunk = self.member.segments.serve(request.into_inner(), applied_next).await;
+        chunk.map(Response::new).map_err(|error| Status::unavailable(error.to_string()))
     }
 
     async fn join(

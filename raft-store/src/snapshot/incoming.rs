@@ -1,14 +1,11 @@
-//! A snapshot on its way in: the files of the checkpoint, and the entries that this node lacks, in a
-//! directory of their own until everything is there.
+//! A snapshot that is arriving. Its files lie in a directory of their own until all are there.
 //!
-//! Once `COMPLETE` is written the snapshot will be installed, if need be by the next start: first the tables
-//! become the current snapshot, then the segments move into the log. Each step can be repeated. An
-//! interrupted transfer resumes with the file and the segment that it had reached.
+//! Once `COMPLETE` is written, the snapshot will be installed, by the next start if necessary. An interrupted transfer
+//! resumes with the file that it had reached.
 //!
 //! Not here: fetching (`group::install`).
 
 use std::io;
-use std::ops::Range;
 use std::path::PathBuf;
 
 use prost::Message;
@@ -18,10 +15,6 @@ use raftmq_proto::raftmq as wire;
 use super::SnapshotFiles;
 use super::TABLES;
 use super::write_manifest;
-use crate::commit_log::CLEARED;
-use crate::commit_log::CommitLog;
-use crate::commit_log::LogPosition;
-use crate::commit_log::StagedLog;
 use crate::files::remove_file_if_there;
 use crate::files::remove_if_there;
 use crate::files::write_durably;
@@ -29,7 +22,6 @@ use raftmq_env::fs;
 use raftmq_env::fs::File;
 
 const COMPLETE: &str = "COMPLETE";
-const LOG: &str = "log";
 const ID: &str = "ID";
 /// The table file that is arriving.
 const PART: &str = "part";
@@ -43,21 +35,8 @@ pub struct Incoming {
 /// A snapshot that has arrived completely and is not yet part of this node.
 pub(crate) struct Arrived {
     pub(crate) files: SnapshotFiles,
-    /// Entries of this node's own log that remain part of it.
-    keep: Range<u64>,
-    staged: PathBuf,
-}
-
-impl Arrived {
-    /// Whether the last entry of the snapshot is the one at `position`.
-    pub(crate) fn ends_at(&self, position: LogPosition) -> bool {
-        self.files.manifest.last_log_id.map(LogPosition::from) == Some(position)
-    }
-
-    /// Makes `log` end where the snapshot does, with all entries that arrived.
-    pub(crate) async fn install_log(self, log: &CommitLog, last: LogPosition) -> io::Result<()> {
-        log.restart_after(last, self.keep, Some(self.staged)).await
-    }
+    /// This node's own entries before this index match the sender's log.
+    pub(crate) keep_before: u64,
 }
 
 impl Incoming {
@@ -80,18 +59,14 @@ impl Incoming {
             return Ok(None);
         };
         let manifest = incoming.manifest.unwrap_or_default();
-        Ok(Some(Arrived {
-            files: SnapshotFiles { directory: self.directory.clone(), manifest },
-            keep: incoming.keep_first_index..incoming.keep_next_index,
-            staged: self.log_directory(),
-        }))
+        let files = SnapshotFiles::new(self.directory.clone(), manifest);
+        Ok(Some(Arrived { files, keep_before: incoming.keep_before }))
     }
 
     /// Whether everything that had arrived is still there.
     fn is_whole(&self, incoming: &wire::IncomingSnapshot) -> bool {
         let mut files = incoming.manifest.iter().flat_map(|manifest| &manifest.files);
-        fs::metadata(self.log_directory()).is_ok()
-            && files.all(|file| self.has(file).unwrap_or(false))
+        files.all(|file| self.has(file).unwrap_or(false))
     }
 
     /// Forgets what has arrived.
@@ -110,7 +85,7 @@ impl Incoming {
         remove_file_if_there(&self.directory.join(COMPLETE))
     }
 
-    /// Forgets the tables that have arrived. The entries are good.
+    /// Forgets the tables that have arrived.
     pub(crate) fn remove_tables(&self) -> io::Result<()> {
         remove_if_there(&self.directory.join(TABLES))?;
         fs::create_dir_all(self.directory.join(TABLES))
@@ -128,8 +103,7 @@ impl Incoming {
         last.is_some_and(|last| last <= applied)
     }
 
-    /// Begins to receive what `offer` names, or resumes. Entries are the same from every node, table
-    /// files only under the same id.
+    /// Begins to receive what `offer` names, or resumes. Files are only the same under the same id.
     pub(crate) fn begin(&self, offer: &wire::SnapshotOffer) -> io::Result<()> {
         let id = format!("{}/{}", offer.source_address, offer.snapshot_id);
         self.reopen()?;
@@ -138,16 +112,6 @@ impl Incoming {
         }
         self.remove_tables()?;
         write_durably(&self.directory.join(ID), id.as_bytes())
-    }
-
-    /// Directory of the entries.
-    pub(crate) fn log_directory(&self) -> PathBuf {
-        self.directory.join(LOG)
-    }
-
-    /// Where the entries go.
-    pub(crate) fn staged_log(&self, log: &CommitLog) -> io::Result<StagedLog> {
-        log.staged(self.log_directory())
     }
 
     /// Whether all of `file` has arrived.
@@ -174,22 +138,18 @@ impl Incoming {
         fs::rename(self.directory.join(PART), path)
     }
 
-    /// Marks the snapshot as complete: its files and entries are there.
+    /// Marks the snapshot as complete: its files are there.
     pub(crate) fn finish(
         &self,
         offer: &wire::SnapshotOffer,
-        keep: Range<u64>,
+        keep_before: u64,
     ) -> io::Result<SnapshotFiles> {
         File::open(self.directory.join(TABLES))?.sync_all()?;
-        // Of an installation that failed.
-        remove_file_if_there(&self.log_directory().join(CLEARED))?;
-        File::open(self.log_directory())?.sync_all()?;
         let snapshot = self.describe(offer)?;
         write_manifest(&self.directory, &snapshot.manifest)?;
         let complete = wire::IncomingSnapshot {
             manifest: Some(snapshot.manifest.clone()),
-            keep_first_index: keep.start,
-            keep_next_index: keep.end,
+            keep_before,
             crc32c: 0,
         };
         write_durably(&self.directory.join(COMPLETE), &complete.sealed().encode_to_vec())?;
@@ -208,7 +168,7 @@ impl Incoming {
             files: offer.files.clone(),
             crc32c: 0,
         };
-        Ok(SnapshotFiles { directory: self.directory.clone(), manifest })
+        Ok(SnapshotFiles::new(self.directory.clone(), manifest))
     }
 }
 
@@ -250,14 +210,11 @@ mod tests {
         let incoming = Incoming::new(directory.path().join("incoming"));
         let file = wire::SnapshotFile { name: "1.sst".to_owned(), size_bytes: 0 };
         let offer = wire::SnapshotOffer { files: vec![file.clone()], ..Default::default() };
-        for part in [incoming.directory.join(TABLES).join(&file.name), incoming.log_directory()] {
-            incoming.begin(&offer).unwrap();
-            fs::create_dir_all(incoming.log_directory()).unwrap();
-            incoming.complete(&file, incoming.create_part().unwrap()).unwrap();
-            incoming.finish(&offer, 0..0).unwrap();
-            assert!(incoming.arrived().unwrap().is_some());
-            remove_if_there(&part).unwrap();
-            assert!(incoming.arrived().unwrap().is_none(), "{part:?}");
-        }
+        incoming.begin(&offer).unwrap();
+        incoming.complete(&file, incoming.create_part().unwrap()).unwrap();
+        incoming.finish(&offer, 0).unwrap();
+        assert!(incoming.arrived().unwrap().is_some());
+        remove_if_there(&incoming.directory.join(TABLES).join(&file.name)).unwrap();
+        assert!(incoming.arrived().unwrap().is_none());
     }
 }

@@ -2,7 +2,9 @@
 //!
 //! A snapshot directory holds `tables/` (hard links into the live tables, which RocksDB never changes; copies where no
 //! other node has the same) and, written last, `MANIFEST`. Messages do not belong to it: they stay in the commit log,
-//! and a follower that installs a snapshot fetches the entries it lacks from there (`group::install`).
+//! and a follower that has installed a snapshot fetches the segments that its manifest names (`segments`).
+//!
+//! Each reader of a snapshot holds a guard. The node keeps a guarded snapshot, and the log after it.
 //!
 //! Not here: when to build one (retention asks before Raft forgets entries).
 
@@ -14,6 +16,7 @@ use std::io::Write;
 use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::Weak;
 use std::time::Duration;
 
 use openraft::RaftSnapshotBuilder;
@@ -42,14 +45,8 @@ use raftmq_env::fs;
 use raftmq_env::fs::File;
 use raftmq_env::time::Instant;
 
-/// How long a snapshot, and the log after it, stays for a follower that has begun to fetch it and does not ask
-/// for more. Long enough to fetch the first entries after it.
-const HELD_AFTER_READ: Duration = Duration::from_secs(60);
-/// The same while the follower says that it is still installing what it has fetched. A follower whose disk hangs
-/// must not keep the log from being trimmed.
-const HELD_WHILE_INSTALLING: Duration = Duration::from_secs(3600);
-/// The same before the first piece is fetched. Short: offers continue for as long as a follower is down.
-const HELD_AFTER_OFFER: Duration = Duration::from_secs(5);
+/// A node that is short of room keeps the log only for readers that were active within this time.
+const ACTIVE_WITHIN: Duration = Duration::from_secs(5);
 /// Pause after the disk had no room for a snapshot, until Raft may ask for the next one.
 const FULL_PAUSE: Duration = Duration::from_secs(1);
 /// After a snapshot, none is begun for this many times as long as it took: sends need the same disk and processors.
@@ -68,9 +65,44 @@ const IMMUTABLE: &str = ".sst";
 pub struct SnapshotFiles {
     pub(crate) directory: PathBuf,
     pub(crate) manifest: wire::SnapshotManifest,
+    /// Set if this value belongs to a reader.
+    guard: Option<Arc<Guard>>,
+}
+
+/// A reader's claim on a snapshot. It ends when the last clone is dropped.
+#[derive(Debug)]
+struct Guard {
+    snapshot: SnapshotFiles,
+    last_read: Mutex<Instant>,
 }
 
 impl SnapshotFiles {
+    fn new(directory: PathBuf, manifest: wire::SnapshotManifest) -> Self {
+        Self { directory, manifest, guard: None }
+    }
+
+    /// Returns the position of its last entry.
+    pub(crate) fn last(&self) -> Option<LogPosition> {
+        self.manifest.last_log_id.map(LogPosition::from)
+    }
+
+    /// Returns whether `name` is one of its files.
+    pub(crate) fn has_file(&self, name: &str) -> bool {
+        name == MANIFEST || self.manifest.files.iter().any(|file| file.name == name)
+    }
+
+    /// Records that the reader that holds the guard is active.
+    pub(crate) fn note_read(&self) {
+        if let Some(guard) = &self.guard {
+            *guard.last_read.lock() = Instant::now();
+        }
+    }
+
+    /// Returns the directory of its RocksDB files.
+    pub(crate) fn tables(&self) -> PathBuf {
+        self.directory.join(TABLES)
+    }
+
     /// Names this snapshot on this node.
     pub(crate) fn id(&self) -> String {
         name_of(&self.manifest)
@@ -89,9 +121,9 @@ impl SnapshotFiles {
     }
 
     /// What a node that fetches this snapshot from `source_address` has to know.
-    pub(crate) fn offer(self, source_address: String) -> wire::SnapshotOffer {
+    pub(crate) fn offer(&self, source_address: String) -> wire::SnapshotOffer {
         let snapshot_id = self.id();
-        let wire::SnapshotManifest { last_log_id, membership, files, .. } = self.manifest;
+        let wire::SnapshotManifest { last_log_id, membership, files, .. } = self.manifest.clone();
         let membership = membership.unwrap_or_default();
         wire::SnapshotOffer {
             snapshot_id,
@@ -125,7 +157,7 @@ impl SnapshotFiles {
             manifest.verified().map_err(io::Error::other)
         };
         match read() {
-            Ok(manifest) => Some(Self { directory: directory.to_owned(), manifest }),
+            Ok(manifest) => Some(Self::new(directory.to_owned(), manifest)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => {
                 tracing::warn!(%error, directory = %directory.display(), "a snapshot is damaged");
@@ -149,46 +181,50 @@ impl SnapshotFiles {
     pub(crate) fn check(&self) -> io::Result<()> {
         Tables::check(&self.directory.join(TABLES))
     }
-
-    /// A second copy of the tables that may be opened and changed, in the new directory `to`.
-    ///
-    /// Table files are linked, since RocksDB only adds and removes them; the others are copied, since
-    /// it appends to them.
-    fn clone_tables(&self, to: &Path) -> io::Result<()> {
-        remove_if_there(to)?;
-        fs::create_dir_all(to)?;
-        for file in &self.manifest.files {
-            let from = self.path_of(&file.name);
-            let to = to.join(&file.name);
-            if file.name.ends_with(IMMUTABLE) {
-                fs::hard_link(from, to)?;
-            } else {
-                fs::copy(from, &to)?;
-                File::open(to)?.sync_all()?;
-            }
-        }
-        File::open(to)?.sync_all()
-    }
 }
 
-/// The directory of complete snapshots: the newest, and one that followers are fetching.
+/// Returns the complete snapshots in `directory`, oldest first, and changes nothing there.
+pub(crate) fn all_in(directory: &Path) -> Vec<SnapshotFiles> {
+    let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|item| item.path());
+    let mut all = Vec::from_iter(
+        paths.filter(|it| !is_building(it)).filter_map(|it| SnapshotFiles::load(&it)),
+    );
+    all.sort_by_key(|files| last_index(&files.manifest));
+    all
+}
+
+/// Returns the directories with the RocksDB files of the whole snapshots in `directory`.
+pub(crate) fn tables_in(directory: &Path) -> Vec<PathBuf> {
+    all_in(directory).iter().filter(|it| it.is_whole()).map(SnapshotFiles::tables).collect()
+}
+
+/// Makes a second copy of the RocksDB files in `from`, which may be opened and changed, in the new directory `to`.
+///
+/// Table files are linked where possible, since RocksDB only adds and removes them. The others are copied, since it
+/// appends to them.
+pub(crate) fn clone_tables(from: &Path, to: &Path) -> io::Result<()> {
+    remove_if_there(to)?;
+    fs::create_dir_all(to)?;
+    for item in fs::read_dir(from)? {
+        let name = item?.file_name();
+        let (from, to) = (from.join(&name), to.join(&name));
+        if !name.to_string_lossy().ends_with(IMMUTABLE) || fs::hard_link(&from, &to).is_err() {
+            fs::copy(from, &to)?;
+            File::open(to)?.sync_all()?;
+        }
+    }
+    File::open(to)?.sync_all()
+}
+
+/// The directory of complete snapshots: the newest, and those that are guarded.
 #[derive(Clone, Debug)]
 pub struct SnapshotDirectory {
     directory: PathBuf,
-    held: Arc<Mutex<Option<Held>>>,
+    guards: Arc<Mutex<Vec<Weak<Guard>>>>,
     /// Locked while a snapshot becomes the newest: one is built while another may be installed.
     publishing: Arc<Mutex<()>>,
     /// No other snapshot is begun before this time.
     pause_until: Arc<Mutex<Option<Instant>>>,
-}
-
-/// A snapshot that a follower is fetching. Retention deletes neither it nor what follows it in the log:
-/// otherwise a follower would never get in while there is traffic.
-#[derive(Debug)]
-struct Held {
-    files: SnapshotFiles,
-    until: Instant,
-    last_read: Option<Instant>,
 }
 
 impl SnapshotDirectory {
@@ -205,8 +241,8 @@ impl SnapshotDirectory {
                 remove_if_there(&path)?;
             }
         }
-        let (held, publishing, pause_until) = Default::default();
-        Ok(Self { directory, held, publishing, pause_until })
+        let (guards, publishing, pause_until) = Default::default();
+        Ok(Self { directory, guards, publishing, pause_until })
     }
 
     /// How long to wait before the next one is begun.
@@ -220,89 +256,49 @@ impl SnapshotDirectory {
         *self.pause_until.lock() = Some(Instant::now() + (took * PAUSE_FACTOR).min(PAUSE_MAX));
     }
 
-    /// Keeps `files` for a follower that may be about to fetch them.
-    pub(crate) fn hold(&self, files: &SnapshotFiles) {
-        if self.held().is_none() {
-            let until = Instant::now() + HELD_AFTER_OFFER;
-            *self.held.lock() = Some(Held { files: files.clone(), until, last_read: None });
+    /// Returns the guards that readers still hold.
+    fn guards(&self) -> Vec<Arc<Guard>> {
+        let mut guards = self.guards.lock();
+        guards.retain(|guard| guard.strong_count() > 0);
+        guards.iter().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Returns the newest snapshot with a new guard.
+    pub(crate) fn guard_newest(&self) -> io::Result<Option<SnapshotFiles>> {
+        // Without the lock, a newer snapshot could replace this one before it is guarded.
+        let _one_at_a_time = self.publishing.lock();
+        Ok(self.newest()?.map(|snapshot| {
+            let guard = Arc::new(Guard {
+                snapshot: snapshot.clone(),
+                last_read: Mutex::new(Instant::now()),
+            });
+            self.guards.lock().push(Arc::downgrade(&guard));
+            SnapshotFiles { guard: Some(guard), ..snapshot }
+        }))
+    }
+
+    /// Returns the guarded snapshot with this id, sharing its newest guard.
+    pub(crate) fn guarded(&self, id: &str) -> Option<SnapshotFiles> {
+        let guard = self.guards().into_iter().rfind(|guard| guard.snapshot.id() == id)?;
+        Some(SnapshotFiles { guard: Some(guard.clone()), ..guard.snapshot.clone() })
+    }
+
+    /// Returns the first entry that a reader of a snapshot needs next, or `u64::MAX`. With `only_active`,
+    /// it ignores readers that have stalled.
+    pub(crate) fn guarded_from(&self, only_active: bool) -> u64 {
+        let counts =
+            |guard: &Arc<Guard>| !only_active || guard.last_read.lock().elapsed() < ACTIVE_WITHIN;
+        let needed = |guard: Arc<Guard>| guard.snapshot.last().map_or(0, |last| last.index + 1);
+        self.guards().into_iter().filter(counts).map(needed).min().unwrap_or(u64::MAX)
+    }
+
+    /// Deletes the older snapshots whose guards have ended.
+    pub(crate) fn remove_unused(&self) -> io::Result<()> {
+        let _one_at_a_time = self.publishing.lock();
+        if self.complete()?.len() < 2 {
+            return Ok(());
         }
-    }
-
-    /// No follower fetches the held snapshot any more.
-    pub(crate) fn release(&self) {
-        *self.held.lock() = None;
-    }
-
-    /// For a node that is short of room: releases a snapshot that a follower has begun to fetch but no longer reads. The
-    /// follower's disk may hang. It gets another snapshot if the log is trimmed meanwhile.
-    pub(crate) fn release_unread(&self) {
-        let is_unread =
-            |held: &mut Held| held.last_read.is_some_and(|read| read.elapsed() >= HELD_AFTER_OFFER);
-        self.held.lock().take_if(is_unread);
-    }
-
-    /// The snapshot that followers are fetching.
-    fn held(&self) -> Option<SnapshotFiles> {
-        let held = self.held.lock();
-        let in_use = held.as_ref().filter(|held| Instant::now() < held.until);
-        in_use.map(|held| held.files.clone())
-    }
-
-    /// Index of the last entry of the snapshot that followers are fetching: the log after it stays.
-    pub(crate) fn held_index(&self) -> Option<u64> {
-        self.held().and_then(|files| files.manifest.last_log_id).map(|id| id.index)
-    }
-
-    /// Notes that a follower still fetches the held snapshot, or the entries that go with it.
-    pub(crate) fn note_read(&self) {
-        self.renew(|held| held.last_read = Some(Instant::now()));
-    }
-
-    /// Notes that a follower still installs the held snapshot. It checks and opens all tables, and reads nothing here.
-    pub(crate) fn note_installing(&self) {
-        self.renew(|_| ());
-    }
-
-    fn renew(&self, note: impl FnOnce(&mut Held)) {
-        let (mut held, now) = (self.held.lock(), Instant::now());
-        // The files of an expired one may have been deleted.
-        let Some(held) = held.as_mut().filter(|held| now < held.until) else { return };
-        note(held);
-        if held.last_read.is_some_and(|read| read.elapsed() < HELD_WHILE_INSTALLING) {
-            held.until = now + HELD_AFTER_READ;
-        }
-    }
-
-    /// Keeps the snapshot that followers are fetching, or else the newest, for somebody who begins to fetch it within a
-    /// minute.
-    pub(crate) async fn hold_current(&self) -> io::Result<Option<SnapshotFiles>> {
-        let snapshots = self.clone();
-        let hold = move || -> io::Result<_> {
-            // Otherwise another one may take its place before it is held, and it is deleted.
-            let _one_at_a_time = snapshots.publishing.lock();
-            if let Some(newest) = snapshots.current()? {
-                snapshots.hold(&newest.snapshot);
-            }
-            // It may have been held before, and for not much longer.
-            snapshots.note_read();
-            Ok(snapshots.held())
-        };
-        raftmq_env::task::spawn_blocking(hold).await.map_err(io::Error::other)?
-    }
-
-    /// A file of the held snapshot, if that has this id.
-    pub(crate) fn held_file(&self, snapshot_id: &str, name: &str) -> Option<PathBuf> {
-        self.note_read();
-        let files = self.held().filter(|files| files.id() == snapshot_id)?;
-        let is_part = |file: &wire::SnapshotFile| file.name == name;
-        let exists = name == MANIFEST || files.manifest.files.iter().any(is_part);
-        exists.then(|| files.path_of(name))
-    }
-
-    /// Opens a file of the held snapshot. If that was deleted just before it was held, it is released: it would be offered
-    /// again and again, and held for longer each time.
-    pub(crate) fn open_held(&self, path: &Path) -> io::Result<File> {
-        File::open(path).inspect_err(|_| self.release())
+        self.newest()?.map_or(Ok(()), |newest| self.remove_all_but(&newest.directory))
     }
 
     /// Puts the file `name` of the snapshot `id` where it was on the node that built it. The manifest comes last.
@@ -312,16 +308,9 @@ impl SnapshotDirectory {
         write_durably(&path_in(&directory, safe_name(name)?), bytes)
     }
 
-    /// The snapshot that followers are fetching, or the newest complete one.
-    pub(crate) fn current(&self) -> io::Result<Option<SnapshotOf<TypeConfig, SnapshotFiles>>> {
-        let files = self.held().map_or_else(|| self.newest(), |held| Ok(Some(held)))?;
-        files.map(SnapshotFiles::into_snapshot).transpose()
-    }
-
-    fn newest(&self) -> io::Result<Option<SnapshotFiles>> {
-        let complete = self.complete()?;
-        let readable = complete.iter().filter_map(|path| SnapshotFiles::load(path));
-        Ok(readable.max_by_key(|files| last_index(&files.manifest)))
+    /// Returns the newest complete snapshot, without a guard.
+    pub(crate) fn newest(&self) -> io::Result<Option<SnapshotFiles>> {
+        Ok(all_in(&self.directory).pop())
     }
 
     /// Builds a snapshot of `store`, whose entries are in `log`.
@@ -341,7 +330,6 @@ impl SnapshotDirectory {
         log: &CommitLog,
         store: &Arc<StateStore>,
     ) -> io::Result<SnapshotOf<TypeConfig, SnapshotFiles>> {
-        self.release();
         let building = self.directory.join("building-again");
         let mut builder = SnapshotBuilder { building, ..self.builder(Some(log), store) };
         builder.build_snapshot().await
@@ -349,17 +337,12 @@ impl SnapshotDirectory {
 
     /// Deletes all snapshots that end before `position`. There are two if a follower was fetching the older one.
     pub(crate) fn remove_before(&self, position: Option<LogPosition>) -> io::Result<()> {
-        for files in self.complete()?.iter().filter_map(|path| SnapshotFiles::load(path)) {
+        for files in all_in(&self.directory) {
             if files.manifest.last_log_id.map(LogPosition::from) < position {
                 fs::remove_dir_all(&files.directory)?;
             }
         }
         Ok(())
-    }
-
-    /// Where the tables of all snapshots lie.
-    pub(crate) fn tables(&self) -> io::Result<Vec<PathBuf>> {
-        Ok(self.complete()?.iter().map(|path| path.join(TABLES)).collect())
     }
 
     /// Deletes the snapshots of other groups.
@@ -379,17 +362,6 @@ impl SnapshotDirectory {
     /// Deletes all snapshots.
     pub(crate) fn remove_all(&self) -> io::Result<()> {
         self.complete()?.into_iter().try_for_each(fs::remove_dir_all)
-    }
-
-    /// Where the newest snapshot stands, after reading all of it: its files share their bytes with the live tables,
-    /// and with these what goes wrong on a disk.
-    ///
-    /// # Errors
-    /// A file is damaged or missing.
-    pub(crate) fn readable(&self) -> io::Result<Option<LogPosition>> {
-        let Some(current) = self.current()? else { return Ok(None) };
-        self.check(&current.snapshot)?;
-        Ok(current.meta.last_log_id.as_ref().map(types::position))
     }
 
     /// Reads all tables of `files`.
@@ -419,13 +391,19 @@ impl SnapshotDirectory {
             self.publish(&building, &target)?;
         }
         self.remove_all_but(&target)?;
-        Ok(SnapshotFiles { directory: target, manifest: files.manifest.clone() })
+        Ok(SnapshotFiles::new(target, files.manifest.clone()))
     }
 
     /// Makes the tables of `files` ready to be opened, beside the live ones.
     pub(crate) fn prepare_tables(&self, files: &SnapshotFiles) -> io::Result<PathBuf> {
         let tables = self.directory.join("building-tables");
-        files.clone_tables(&tables)?;
+        if !files.is_whole() {
+            return Err(io::Error::other(format!(
+                "files of the snapshot {} are missing",
+                files.id()
+            )));
+        }
+        clone_tables(&files.tables(), &tables)?;
         Ok(tables)
     }
 
@@ -436,9 +414,9 @@ impl SnapshotDirectory {
     }
 
     fn remove_all_but(&self, kept: &Path) -> io::Result<()> {
-        let held = self.held().map(|files| files.directory);
+        let guards = self.guards();
         for path in self.complete()? {
-            if path != kept && Some(&path) != held.as_ref() {
+            if path != kept && guards.iter().all(|guard| guard.snapshot.directory != path) {
                 fs::remove_dir_all(path)?;
             }
         }
@@ -469,7 +447,7 @@ pub struct SnapshotBuilder {
 }
 
 impl SnapshotBuilder {
-    async fn build(&self) -> io::Result<SnapshotFiles> {
+    pub(crate) async fn build(&self) -> io::Result<SnapshotFiles> {
         let started = Instant::now();
         // Tables on disk must not point to entries that a power cut can take: neither the live ones, which are flushed
         // now, nor those of the snapshot.
@@ -526,8 +504,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
                     tracing::warn!("the disk has no room for a new snapshot");
                     remove_if_there(&self.building)?;
                     tokio::time::sleep(FULL_PAUSE).await;
-                    if let Some(last) = self.snapshots.current()? {
-                        return Ok(last);
+                    if let Some(last) = self.snapshots.newest()? {
+                        return last.into_snapshot();
                     }
                 }
                 built => break built?,
@@ -542,7 +520,7 @@ impl SnapshotDirectory {
     /// Puts copies in place of the links in `tables`, for a node that could not get its tables from another one: a bad
     /// sector then damages the live tables or the snapshot. What the last snapshot has copied is not copied again.
     fn copy_tables(&self, tables: &Path) -> io::Result<()> {
-        let last = self.current()?.map(|last| last.snapshot);
+        let last = self.newest()?;
         let part = tables.join("part");
         let items = fs::read_dir(tables)?.collect::<io::Result<Vec<_>>>()?;
         for item in items {
@@ -571,7 +549,7 @@ impl SnapshotDirectory {
     fn finish(
         &self,
         building: &Path,
-        mut manifest: wire::SnapshotManifest,
+        manifest: wire::SnapshotManifest,
     ) -> io::Result<SnapshotFiles> {
         let _one_at_a_time = self.publishing.lock();
         // One that was installed meanwhile.
@@ -580,6 +558,26 @@ impl SnapshotDirectory {
             remove_if_there(building)?;
             return Ok(installed);
         }
+        let snapshot = self.seal(building, manifest)?;
+        self.remove_all_but(&snapshot.directory)?;
+        Ok(snapshot)
+    }
+
+    /// Adds the snapshot with which the recovered group `group_id` begins. The snapshot of a backup stays beside it until
+    /// the first start, because nodes of the old group that have lost their state can use it.
+    pub(crate) fn add_recovered(&self, store: &StateStore, group_id: u64) -> io::Result<()> {
+        let building = self.directory.join("building");
+        let manifest = freeze(store, &building)?;
+        group_file::write(&building.join(TABLES), group_id)?;
+        self.copy_tables(&building.join(TABLES))?;
+        self.seal(&building, manifest).map(drop)
+    }
+
+    fn seal(
+        &self,
+        building: &Path,
+        mut manifest: wire::SnapshotManifest,
+    ) -> io::Result<SnapshotFiles> {
         for item in fs::read_dir(building.join(TABLES))? {
             let item = item?;
             let name = item.file_name().to_string_lossy().into_owned();
@@ -590,8 +588,7 @@ impl SnapshotDirectory {
         write_manifest(building, &manifest)?;
         let target = self.directory.join(name_of(&manifest));
         self.publish(building, &target)?;
-        self.remove_all_but(&target)?;
-        Ok(SnapshotFiles { directory: target, manifest })
+        Ok(SnapshotFiles::new(target, manifest))
     }
 }
 
@@ -665,55 +662,37 @@ mod tests {
     fn what_a_killed_process_was_building_is_deleted() {
         let directory = tempfile::tempdir().unwrap();
         let open = || SnapshotDirectory::open(directory.path().to_owned()).unwrap();
-        let files =
-            SnapshotFiles { directory: directory.path().into(), manifest: Default::default() };
+        let files = SnapshotFiles {
+            directory: directory.path().into(),
+            manifest: Default::default(),
+            guard: None,
+        };
+        fs::create_dir_all(files.tables()).unwrap();
         let tables = open().prepare_tables(&files).unwrap();
         assert!(fs::exists(&tables).unwrap());
         open();
         assert!(!fs::exists(&tables).unwrap());
     }
 
-    /// A newer one was built between the moment when Raft took it and the offer.
-    #[test]
-    fn a_snapshot_that_is_gone_is_not_offered_again() {
+    #[tokio::test]
+    async fn each_reader_keeps_its_own_snapshot_until_its_guard_ends() {
         let directory = tempfile::tempdir().unwrap();
-        let snapshots = SnapshotDirectory::open(directory.path().to_owned()).unwrap();
-        let last_log_id = Some(wire::LogId { term: 1, index: 7 });
-        let manifest = wire::SnapshotManifest { last_log_id, ..Default::default() };
-        let files = SnapshotFiles { directory: directory.path().join("gone"), manifest };
-        snapshots.hold(&files);
-        assert!(snapshots.current().unwrap().is_some());
-        assert!(snapshots.open_held(&files.path_of("1.sst")).is_err());
-        assert!(snapshots.current().unwrap().is_none());
-    }
-
-    #[test]
-    fn a_snapshot_stays_while_a_follower_installs_it() {
-        let directory = tempfile::tempdir().unwrap();
-        let snapshots = SnapshotDirectory::open(directory.path().to_owned()).unwrap();
-        let last_log_id = Some(wire::LogId { term: 1, index: 7 });
-        let manifest = wire::SnapshotManifest { last_log_id, ..Default::default() };
-        let files = SnapshotFiles { directory: directory.path().join("a"), manifest };
-        let hold = |until, last_read| {
-            *snapshots.held.lock() = Some(Held { files: files.clone(), until, last_read });
-        };
-        hold(Instant::now(), None);
-        assert_eq!(snapshots.held_index(), None, "its time is over");
-        let until = Instant::now() + HELD_AFTER_READ / 2;
-        let is_kept_longer = |last_read| {
-            hold(until, last_read);
-            snapshots.note_installing();
-            snapshots.held.lock().as_ref().is_some_and(|held| held.until > until)
-        };
-        assert!(is_kept_longer(Some(Instant::now())));
-        assert!(!is_kept_longer(None), "nobody has begun to fetch it");
-
-        let is_kept_when_short = |last_read| {
-            hold(until, Some(last_read));
-            snapshots.release_unread();
-            snapshots.held_index() == Some(7)
-        };
-        assert!(is_kept_when_short(Instant::now()), "it is being fetched");
-        assert!(!is_kept_when_short(Instant::now() - HELD_AFTER_OFFER));
+        let snapshots = SnapshotDirectory::open(directory.path().join("snapshots")).unwrap();
+        let store = Arc::new(StateStore::open(&directory.path().join("state")).unwrap());
+        let mut readers = Vec::new();
+        for index in [10, 20, 30] {
+            store.write(store.batch(0), LogPosition { term: 1, index }).unwrap();
+            snapshots.builder(None, &store).build().await.unwrap();
+            readers.push(snapshots.guard_newest().unwrap().unwrap());
+        }
+        assert!(readers.iter().all(SnapshotFiles::is_whole));
+        assert_eq!(snapshots.guarded_from(false), 11);
+        let first = readers.remove(0).id();
+        assert_eq!(snapshots.guarded_from(false), 21);
+        assert!(snapshots.guarded(&first).is_none());
+        drop(readers);
+        assert_eq!(snapshots.guarded_from(false), u64::MAX);
+        snapshots.remove_unused().unwrap();
+        assert_eq!(snapshots.complete().unwrap().len(), 1);
     }
 }

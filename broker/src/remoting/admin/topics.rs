@@ -157,9 +157,11 @@ pub(super) fn config(session: &Session, asked: &Asked, request: &Frame) -> Resul
     config["attributes"]["raftmq.id"] =
         json!(format!("{broker_group_id:016x}.{}", topic.record.id));
     // The mirror names its consumer group after it. Unlike the id of the broker group, it survives `cluster recover`.
-    if state.cluster_id != 0 {
-        let broker_group = session.service.node.config.broker_group.as_bytes();
-        let site = xxh3_64_with_seed(broker_group, state.cluster_id);
+    // A group without name servers has no cluster id.
+    let own = &session.service.node.config;
+    let cluster_id = if own.name_servers.is_empty() { broker_group_id } else { state.cluster_id };
+    if cluster_id != 0 {
+        let site = xxh3_64_with_seed(own.broker_group.as_bytes(), cluster_id);
         config["attributes"]["raftmq.site"] = json!(format!("{site:016x}"));
     }
     // It makes no topic of a type that this protocol has no name for.

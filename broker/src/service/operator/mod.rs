@@ -210,6 +210,9 @@ impl OperatorService {
         if let Some(other) = other {
             return relayed(row.name, (row.relay)(other, request).await);
         }
+        if matches!(row.at, At::HereIf(true)) && node.raft.is_quarantined() {
+            return Err(Status::unavailable("this node is rebuilding its state: ask another node"));
+        }
         if matches!(row.at, At::ConfirmedLeader | At::HereIf(false)) {
             node.raft.confirm_leadership().await.map_err(Status::unavailable)?;
         }

@@ -71,6 +71,8 @@ macro_rules! operator_calls {
             add_node(AddNodeRequest) -> AddNodeResponse { cluster::add_node, Leader }
             remove_node(RemoveNodeRequest) -> RemoveNodeResponse { cluster::remove_node, Leader }
             trigger_snapshot(TriggerSnapshotRequest) -> TriggerSnapshotResponse { cluster::snapshot, Here }
+            list_losses(ListLossesRequest) -> ListLossesResponse { losses::list, ConfirmedLeader }
+            accept_loss(AcceptLossRequest) -> ListLossesResponse { losses::accept, ConfirmedLeader }
 
             create_user(CreateUserRequest) -> User { users::create, Leader, tells User(name) }
             update_user(UpdateUserRequest) -> User { users::update, Leader, tells User(name) }
@@ -78,10 +80,10 @@ macro_rules! operator_calls {
             list_users(ListUsersRequest) -> ListUsersResponse { users::list, HereIf(this_node) }
             update_policies(UpdatePoliciesRequest) -> User { users::update_policies, Leader, tells User(user) }
 
-            begin_backup(BeginBackupRequest) -> BackupSource { backups::begin, Here }
             note_backup(NoteBackupRequest) -> NoteBackupResponse { backups::note, Leader }
             // Answers in parts, from the node that is asked.
             [
+                begin_backup(BeginBackupRequest) -> BeginBackupStream(BackupSource) { backups::begin }
                 read_backup_file(ReadSnapshotFileRequest) -> ReadBackupFileStream(SnapshotFileChunk) { backups::read_file }
                 read_backup_log(ReadLogRequest) -> ReadBackupLogStream(LogChunk) { backups::read_log }
             ]
@@ -114,7 +116,7 @@ macro_rules! methods {
 
             $(pub(crate) fn $read(&self, request: Request<wire::$of>) -> BoxFuture<'_, Answer<Parts<wire::$part>>> {
                 let row = Row::new(stringify!($read), |node, asked| Box::pin(admin::$in_file::$reader(node, asked)));
-                self.call(row, request)
+                self.call(Row { at: At::Here, ..row }, request)
             })*
         }
     };

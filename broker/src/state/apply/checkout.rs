@@ -139,6 +139,7 @@ impl Step<'_> {
         if progress.next_offset != part.from_offset {
             return;
         }
+        assert!(part.next_offset > part.from_offset, "a checkout moves a cursor back: {part:?}");
         progress.next_offset = part.next_offset;
         self.wake_after_split(state, ids.1, (part.queue_id, part.from_offset));
         // Messages that were taken out after the leader chose them are gone.

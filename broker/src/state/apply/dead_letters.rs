@@ -64,9 +64,10 @@ impl Step<'_> {
             if to.is_none_or(is_gone) {
                 continue;
             }
-            let taken =
-                self.take_out(state, command.topic_id, redriven.queue_id, redriven.offset)?;
-            if let Some(entry) = taken {
+            state.topics.get(&command.topic_id).ok_or(Rejection::TopicNotFound)?;
+            if let Some(entry) =
+                self.take_out(state, command.topic_id, redriven.queue_id, redriven.offset)
+            {
                 let entry = IndexEntry { dead_letter: false, ..self.moved(entry) };
                 self.append_index_entry(state, redriven.to_topic_id, redriven.to_queue_id, entry);
                 count += 1;
@@ -78,30 +79,28 @@ impl Step<'_> {
     pub(super) fn discard(&mut self, state: &mut State, command: &wire::Discard) -> Outcome {
         let mut count = 0;
         for place in &command.messages {
-            let taken = self.take_out(state, command.topic_id, place.queue_id, place.offset)?;
+            state.topics.get(&command.topic_id).ok_or(Rejection::TopicNotFound)?;
+            let taken = self.take_out(state, command.topic_id, place.queue_id, place.offset);
             count += u64::from(taken.is_some());
         }
         Ok(CommandReply::Moved { count })
     }
 
     /// Takes a message out of its queue, and from the clients that hold it.
-    fn take_out(
+    pub(super) fn take_out(
         &mut self,
         state: &mut State,
         topic_id: u32,
         queue_id: u32,
         offset: u64,
-    ) -> Result<Option<IndexEntry>, Rejection> {
-        let topic = state.topics.get_mut(&topic_id).ok_or(Rejection::TopicNotFound)?;
-        let Some(queue) = topic.queue_mut(queue_id) else { return Ok(None) };
+    ) -> Option<IndexEntry> {
+        let queue = state.kept_topic_mut(topic_id)?.queue_mut(queue_id)?;
         if offset < queue.min {
             // Trimmed, perhaps by this very entry.
-            return Ok(None);
+            return None;
         }
         let key = keys::offset_key(table::INDEX, &[topic_id, queue_id], offset);
-        let Some(entry) = self.get(&key).map(|value| IndexEntry::decode(&value)) else {
-            return Ok(None);
-        };
+        let entry = IndexEntry::decode(&self.get(&key)?);
         self.unset(key);
         if entry.requeued_index.is_some() {
             self.unset(keys::moved_key(entry.log_index, topic_id, queue_id, offset));
@@ -115,6 +114,6 @@ impl Step<'_> {
             self.remove_delivery(state, ids, queue_id, offset);
             self.forget_behind(state, ids, (queue_id, offset), entry.message_group_hash);
         }
-        Ok(Some(entry))
+        Some(entry)
     }
 }

@@ -182,7 +182,7 @@ impl Step<'_> {
 
     /// Writes what a lite topic is called, and when it was used: what its messages do not say.
     pub(super) fn put_lite(&mut self, state: &State, topic_id: u32, queue_id: u32) {
-        let lite = state.topics.get(&topic_id).and_then(|topic| topic.lite.get(queue_id));
+        let lite = state.kept_topic(topic_id).and_then(|topic| topic.lite.get(queue_id));
         let Some(lite) = lite else { return };
         let record =
             wire::LiteTopicRecord { name: lite.name.to_string(), touched_ms: lite.touched_ms };

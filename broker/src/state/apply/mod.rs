@@ -13,6 +13,7 @@ mod groups;
 mod held_back;
 mod lite;
 mod locks;
+mod loss;
 mod offsets;
 mod reply;
 mod retention;
@@ -82,6 +83,8 @@ pub struct Applier {
     stored: Vec<(u32, u32)>,
     lite: Vec<(u32, u32)>,
     is_metadata_changed: bool,
+    /// Whether an offline recovery has skipped entries that no source had. A running node never does.
+    has_skipped: bool,
 }
 
 impl Applier {
@@ -96,6 +99,7 @@ impl Applier {
             stored: Vec::new(),
             lite: Vec::new(),
             is_metadata_changed: false,
+            has_skipped: false,
         }
     }
 
@@ -154,6 +158,9 @@ impl Apply for Applier {
         let mut replies = Vec::with_capacity(commands.len());
         for (ordinal, command) in commands.into_iter().enumerate() {
             step.ordinal = ordinal as u64;
+            let command =
+                if self.has_skipped { step.after_gap(&mut state, command) } else { Some(command) };
+            let Some(command) = command else { continue };
             replies.push(match step.carry_out_at(&mut state, command) {
                 Ok(reply) => reply,
                 Err(rejection) => CommandReply::Rejected(rejection),
@@ -182,6 +189,10 @@ impl Apply for Applier {
         drop(before);
         self.is_metadata_changed = true;
         self.applied();
+    }
+
+    fn time_ms(&self, body: &Bytes) -> u64 {
+        command::entry_time_ms(body).unwrap_or(0)
     }
 
     fn applied(&mut self) {
@@ -262,7 +273,8 @@ impl Step<'_> {
             Command::PutUser(command) => self.put_user(state, command),
             Command::DeleteUser(command) => self.delete_user(state, command.name),
             Command::Drain(command) => Ok(self.drain(state, &command)),
-            Command::NoteRemote(command) => Ok(self.note_remote(&command)),
+            Command::UpdateManifest(command) => Ok(self.update_manifest(state, command)),
+            Command::AcceptLoss(command) => Ok(self.accept_loss(state, &command)),
             Command::SplitQueues(command) => self.split_queues(state, command),
             Command::JoinCluster(command) => Ok(self.join_cluster(state, command.cluster_id)),
             Command::UndeleteTopic(command) => self.undelete_topic(state, command),
@@ -456,6 +468,12 @@ impl Step<'_> {
         queue_id: u32,
         entry: IndexEntry,
     ) -> Option<(u32, u64)> {
+        // Retention and searches by time rely on the order of each queue being that of the log.
+        assert_eq!(
+            entry.enqueued_index(),
+            self.position.index,
+            "a message is enqueued out of log order"
+        );
         // Delayed messages also come into a deleted topic, which may be restored.
         let topic = state.kept_topic_mut(topic_id)?;
         let lite = state::is_lite(queue_id);
@@ -515,15 +533,10 @@ impl Step<'_> {
         CommandReply::Done
     }
 
-    /// What a leader copied that was deposed meanwhile may lie there already.
-    fn note_remote(&mut self, command: &wire::NoteRemote) -> CommandReply {
-        if command.forget_before > 0 {
-            self.batch.forget_remote(command.forget_before);
-        }
-        let segment = command.segment.as_ref();
-        if let Some(segment) = segment.filter(|it| it.first_index >= self.store.remote_end()) {
-            self.batch.put_remote(segment);
-        }
+    fn update_manifest(&mut self, state: &State, update: wire::UpdateManifest) -> CommandReply {
+        // No segment expires while its messages are in their queues.
+        let expire_before = update.expire_before.min(state.trimmed_before);
+        self.batch.update_manifest(wire::UpdateManifest { expire_before, ..update });
         CommandReply::Done
     }
 

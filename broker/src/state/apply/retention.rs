@@ -235,6 +235,10 @@ impl Step<'_> {
     fn trim_queue(&mut self, state: &mut State, topic_id: u32, queue_id: u32, min: u64) {
         let Some(topic) = state.topics.get_mut(&topic_id) else { return };
         let Some(queue) = topic.queue_mut(queue_id) else { return };
+        assert!(
+            (queue.min..=queue.max).contains(&min),
+            "queue {queue_id} of topic {topic_id} is trimmed to {min}: {queue:?}"
+        );
         let key = |offset| keys::offset_key(table::INDEX, &[topic_id, queue_id], offset);
         self.delete_offsets(queue.min..min, queue.min..min, key);
         queue.min = min;

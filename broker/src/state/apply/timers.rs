@@ -72,6 +72,20 @@ impl Step<'_> {
         self.batch.delete(&keys::timer_by_log_key(entry, timer));
     }
 
+    /// Removes a timer together with its delayed message, half message or message of a compacted topic.
+    pub(super) fn drop_timer(
+        &mut self,
+        state: &mut State,
+        timer: &wire::Timer,
+        record: &wire::TimerRecord,
+    ) {
+        self.remove_timer(timer, &IndexEntry::decode(&record.entry));
+        self.forget_key(state, record);
+        if record.check {
+            self.unset(keys::half_key(record.topic_id, &record.message_id));
+        }
+    }
+
     pub(super) fn fire(&mut self, state: &mut State, command: &wire::Fire) -> CommandReply {
         let until_ms = command.until_ms.min(self.time_ms);
         let count = command.count as usize;
@@ -170,11 +184,7 @@ impl Step<'_> {
                 continue;
             }
             if is_left_out {
-                self.remove_timer(&carried.timer, &before);
-                self.forget_key(state, &record);
-                if record.check {
-                    self.unset(keys::half_key(record.topic_id, &record.message_id));
-                }
+                self.drop_timer(state, &carried.timer, &record);
                 continue;
             }
             let entry = IndexEntry {

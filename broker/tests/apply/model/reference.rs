@@ -224,8 +224,9 @@ impl Model {
             Command::NoteBackup(_)
             | Command::PutUser(_)
             | Command::DeleteUser(_)
-            | Command::NoteRemote(_)
+            | Command::UpdateManifest(_)
             | Command::SplitQueues(_) => unreachable!("they change no message"),
+            Command::AcceptLoss(_) => unreachable!("the model loses no entry"),
             Command::Drain(_) | Command::JoinCluster(_) | Command::At(..) => {
                 unreachable!("there is one broker group")
             }

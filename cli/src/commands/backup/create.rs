@@ -14,6 +14,7 @@ use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_raft_store::commit_log::format;
 use raftmq_raft_store::commit_log::format::Frame;
 use tonic::Status;
+use tonic::Streaming;
 
 use super::Meter;
 use super::manifest;
@@ -27,11 +28,8 @@ use crate::quantity;
 
 /// Size of a part of the log. It is held in memory.
 const PART_BYTES: usize = 64 << 20;
-/// A node gives up a snapshot after a minute.
+/// A node fails the request if it cannot build a snapshot within a minute.
 const ANSWER_WITHIN: Duration = Duration::from_secs(70);
-/// How often a node is asked again for a file of its snapshot while that file is stored. After a minute without a request,
-/// it deletes the snapshot.
-const ASK_AGAIN_AFTER: Duration = Duration::from_secs(20);
 
 pub async fn create(
     admin: &Admin,
@@ -40,14 +38,17 @@ pub async fn create(
     mut meter: Meter,
 ) -> Result<Manifest, Failure> {
     let begun_ms = quantity::now_ms();
-    let (node, source) = begin(admin).await?;
+    // The node keeps the snapshot, and the log after it, while this stream is open.
+    let (node, mut guard) = begin(admin).await?;
+    let source = guard.message().await.map_err(broken_off)?;
+    let source =
+        source.ok_or_else(|| broken_off(Status::unavailable("the node offered no snapshot")))?;
     let snapshot_bytes: u64 = source.files.iter().map(|file| file.size_bytes).sum();
     let needed = (!skip_tiered).then_some(source.needed_first_index);
     let first_index = source.message_first_index.min(needed.unwrap_or(u64::MAX));
     let tiered_bytes = if skip_tiered { 0 } else { source.tiered_bytes };
     meter.expect(snapshot_bytes + source.log_bytes + tiered_bytes);
     let mut transfer = Transfer { node, store, meter };
-    // At once, since the node keeps it only while it is being read.
     let snapshot = transfer.snapshot(&source).await?;
     let broker_group_id = format!("{:016x}", source.group_id);
     let earlier = manifest::newest_of(store, &broker_group_id).await?;
@@ -70,6 +71,7 @@ pub async fn create(
         log.truncate(there);
     }
     let log = transfer.log(log, first_index).await?;
+    drop(guard);
     let manifest = Manifest {
         cluster: source.cluster,
         broker_group: source.group,
@@ -93,7 +95,7 @@ pub async fn create(
 }
 
 /// Has a node build a snapshot: a follower, if one answers.
-async fn begin(admin: &Admin) -> Result<(Admin, BackupSource), Failure> {
+async fn begin(admin: &Admin) -> Result<(Admin, Streaming<BackupSource>), Failure> {
     let (mut causes, mut has_answered) = (Vec::new(), false);
     for at_leader in [false, true] {
         causes.clear();
@@ -135,7 +137,7 @@ impl Transfer<'_> {
                 snapshot_id: source.snapshot_id.clone(),
                 name: file.name.clone(),
             };
-            let read = self.node.call(request.clone(), AdminClient::read_backup_file);
+            let read = self.node.call(request, AdminClient::read_backup_file);
             let (mut chunks, mut bytes) = (read.await?, Vec::new());
             while let Some(chunk) = chunks.message().await.map_err(broken_off)? {
                 if chunk.crc32c != crc32c::crc32c(&chunk.data) {
@@ -147,16 +149,7 @@ impl Transfer<'_> {
             if bytes.len() as u64 != file.size_bytes {
                 return Err(broken_off(Status::data_loss(format!("{} is too short", file.name))));
             }
-            let mut putting = Box::pin(self.meter.watch(self.store, self.store.put(&bytes)));
-            let content = loop {
-                match tokio::time::timeout(ASK_AGAIN_AFTER, &mut putting).await {
-                    Ok(content) => break content?,
-                    // The request alone keeps the snapshot. If it fails, the next file reports the error.
-                    Err(_) => {
-                        drop(self.node.call(request.clone(), AdminClient::read_backup_file).await);
-                    }
-                }
-            };
+            let content = self.meter.watch(self.store, self.store.put(&bytes)).await?;
             files.push(SnapshotFile { name: file.name.clone(), content });
         }
         Ok(files)
@@ -186,7 +179,8 @@ impl Transfer<'_> {
     ) -> Result<Option<u64>, Failure> {
         let known = parts.last().cloned();
         let mut next = known.as_ref().map_or(first_index, |known| known.last_index);
-        let request = ReadLogRequest { first_index: next, next_index: u64::MAX, following: None };
+        let request =
+            ReadLogRequest { first_index: next, next_index: u64::MAX, ..Default::default() };
         let read = self.node.call(request, AdminClient::read_backup_log);
         let (mut chunks, mut is_behind) = (read.await?, known.is_some());
         let mut gathered = Gathered::after(known.as_ref());

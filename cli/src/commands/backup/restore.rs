@@ -2,28 +2,26 @@
 //!
 //! For a time between two backups, the state of the earlier one and the entries of the later one are put together.
 //!
-//! Entries that tiered storage had moved become ordinary segments. The tables still name the objects of the old group, so
-//! a restore adds an entry that forgets them: the new group then moves these segments to objects of its own.
+//! The merge itself is the offline recovery of `raft-store`, as for `raftmq cluster recover`.
 
 use std::path::Path;
 
-use raftmq_broker::command;
-use raftmq_broker::command::Command;
-use raftmq_proto::raftmq::NoteRemote;
-use raftmq_proto::raftmq::RemoteSegment;
-use raftmq_raft_store::commit_log::LogPosition;
 use raftmq_raft_store::commit_log::format;
-use raftmq_raft_store::commit_log::format::Frame;
-use raftmq_raft_store::offline::Restoration;
+use raftmq_raft_store::offline::Recovery;
+use raftmq_raft_store::offline::Report;
+use raftmq_raft_store::offline::Target;
 
 use super::Meter;
 use super::manifest;
 use super::manifest::LogPart;
 use super::manifest::Manifest;
 use super::store::Store;
+use crate::commands::recovery;
+use crate::commands::recovery::MissingView;
 use crate::exit::Exit;
 use crate::exit::Failure;
 use crate::output;
+use crate::quantity;
 
 /// What makes a group as it was at a time.
 #[derive(Debug)]
@@ -33,14 +31,6 @@ pub struct Plan {
     log: Vec<LogPart>,
     /// Nothing that was written later belongs to it.
     until_ms: u64,
-}
-
-/// What was restored.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Restored {
-    pub last_index: u64,
-    /// When the last command was written.
-    pub last_written_ms: u64,
 }
 
 impl Plan {
@@ -90,60 +80,113 @@ impl Plan {
         log + snapshot.map(|file| file.content.bytes).sum::<u64>()
     }
 
+    /// Adds the backup to the sources of `recovery`, and copies its snapshot into `target`.
+    pub async fn add_to(
+        &self,
+        recovery: &mut Recovery,
+        store: &Store,
+        target: &Target,
+        meter: &mut Meter,
+    ) -> Result<(), Failure> {
+        meter.expect(self.bytes());
+        for (base, file) in
+            self.base.iter().flat_map(|base| base.snapshot.iter().map(move |file| (base, file)))
+        {
+            let bytes = meter.watch(store, store.get(&file.content)).await?;
+            meter.add(bytes.len()).await;
+            target.add_snapshot_file(&base.snapshot_id, &file.name, &bytes)?;
+        }
+        let parts = self
+            .log
+            .iter()
+            .map(|part| (part.first_index..part.last_index + 1, part.content.name()));
+        recovery.add_backup(store.objects(), parts.collect());
+        Ok(())
+    }
+
     /// Restores into `directory`, which must be empty or missing.
     pub async fn restore(
         &self,
         store: &Store,
+        mut recovery: Recovery,
         directory: &Path,
+        accepts_damage: bool,
         meter: Meter,
-    ) -> Result<Restored, Failure> {
+    ) -> Result<Report, Failure> {
+        self.check_time(store).await?;
+        let target = Target::empty(directory).map_err(|error| {
+            Failure::failed(error).hint("give a new or an empty directory, on a disk with room")
+        })?;
         let unfinished = |failure: Failure| {
             failure.or_hint(format!("delete {}, and start over", directory.display()))
         };
-        self.check_time(store).await?;
-        let filled = self.fill(store, directory, meter).await;
-        let (restoration, restored, notes) = filled.map_err(unfinished)?;
-        // The restored log contains the tiered entries, so the group must forget their objects.
-        if self.has_tiered() && !objects(&restoration, notes).map_err(unfinished)?.is_empty() {
-            let forget = Command::NoteRemote(NoteRemote { segment: None, forget_before: u64::MAX });
-            let body = command::encode_entry(restored.last_written_ms, &[command::encode(&forget)]);
-            restoration.add_commands(&body).await.map_err(|error| unfinished(error.into()))?;
+        recovery.renew_ms = Some(quantity::now_ms());
+        let report = self.merge(store, recovery, &target, meter).await.map_err(unfinished)?;
+        if !report.is_complete() && !accepts_damage {
+            return Err(self.damage(store, &report).await.hint(format!(
+                "delete {}, and start over; add --accept-damage to restore everything else",
+                directory.display()
+            )));
         }
-        let names = self.base.iter().map(Manifest::name).collect::<Vec<_>>();
         let origin = format!(
-            "restored from a backup ({}), up to entry {}, written at {}\n",
-            names.join(" "),
-            restored.last_index,
-            output::time_ms(restored.last_written_ms)
+            "restored from a backup ({}), up to entry {}, written at {}\n{}",
+            self.base.as_ref().map(Manifest::name).unwrap_or_default(),
+            report.last_index,
+            output::time_ms(report.last_written_ms),
+            MissingView::from(&report).text()
         );
-        let finished = restoration.finish(&origin).await;
-        finished.map_err(|error| unfinished(error.into()))?;
-        Ok(restored)
+        target.commit(&report, &origin).map_err(|error| unfinished(error.into()))?;
+        Ok(report)
     }
 
-    /// Restores into the empty `directory`, and reads everything there. Also returns the number of objects of tiered storage
-    /// that the backup needs and does not contain, and looks for them in `tier`.
+    /// Reads and applies everything, with the state in the empty `directory`. Looks for the objects of tiered storage that
+    /// the backup needs and does not contain in `tier`.
     pub async fn verify(
         &self,
         store: &Store,
         tier: Option<&Store>,
         directory: &Path,
         meter: Meter,
-    ) -> Result<(Restored, usize), Failure> {
-        if let Some(hole) = self.base.as_ref().and_then(Manifest::hole) {
-            return Err(Failure::failed(format!("the backup is damaged: {hole}"))
-                .hint("make a new one with `raftmq backup create`"));
+    ) -> Result<Report, Failure> {
+        let mut recovery = Recovery::default();
+        recovery.is_dry_run = true;
+        let report = self.merge(store, recovery, &Target::empty(directory)?, meter).await?;
+        if !report.is_complete() {
+            return Err(self.damage(store, &report).await);
         }
-        let (restoration, restored, notes) = self.fill(store, directory, meter).await?;
-        restoration.check().await.map_err(unreadable)?;
-        if self.has_tiered() {
-            return Ok((restored, 0));
-        }
-        let segments = objects(&restoration, notes)?;
         if let Some(tier) = tier {
-            tier.check_tiered(&segments).await?;
+            tier.check_tiered(&report.objects).await?;
         }
-        Ok((restored, segments.len()))
+        Ok(report)
+    }
+
+    async fn merge(
+        &self,
+        store: &Store,
+        mut recovery: Recovery,
+        target: &Target,
+        mut meter: Meter,
+    ) -> Result<Report, Failure> {
+        self.add_to(&mut recovery, store, target, &mut meter).await?;
+        recovery.until_ms = Some(self.until_ms);
+        recovery.is_self_contained = self.has_tiered();
+        recovery.bytes_per_second = meter.bytes_per_second;
+        recovery::run(recovery, target, meter.output, self.bytes()).await
+    }
+
+    /// Describes the entries that the backup lacks, and the first file that is at fault.
+    async fn damage(&self, store: &Store, report: &Report) -> Failure {
+        let gaps = || report.missing.iter().chain(&report.unapplied);
+        let mut cause = "the backup is damaged".to_owned();
+        for part in &self.log {
+            if gaps().any(|gap| gap.start <= part.last_index && part.first_index < gap.end)
+                && let Err(failure) = store.get(&part.content).await
+            {
+                cause = failure.to_string();
+                break;
+            }
+        }
+        Failure::failed(format!("{cause}\n{}", MissingView::from(report).text().trim_end()))
     }
 
     /// Whether the log also has the entries that tiered storage had moved.
@@ -173,86 +216,12 @@ impl Plan {
         }
         Ok(())
     }
-
-    /// Also returns what the entries after the snapshot say about objects of tiered storage.
-    async fn fill(
-        &self,
-        store: &Store,
-        directory: &Path,
-        mut meter: Meter,
-    ) -> Result<(Restoration, Restored, Vec<NoteRemote>), Failure> {
-        meter.expect(self.bytes());
-        let restoration = Restoration::begin(directory).map_err(|error| {
-            Failure::failed(error).hint("give a new or an empty directory, on a disk with room")
-        })?;
-        let mut restored = Restored::default();
-        if let Some(base) = &self.base {
-            for file in &base.snapshot {
-                let bytes = meter.watch(store, store.get(&file.content)).await?;
-                meter.add(bytes.len()).await;
-                restoration.add_snapshot_file(&base.snapshot_id, &file.name, &bytes)?;
-            }
-        }
-        let snapshot_index = self.base.as_ref().and_then(Manifest::snapshot_index);
-        let mut notes = Vec::new();
-        let base_last = self.base.as_ref().map(|base| base.last().last_index);
-        for part in &self.log {
-            let bytes = meter.watch(store, store.get(&part.content)).await?;
-            meter.add(bytes.len()).await;
-            let mut frames = Vec::new();
-            let mut is_over = false;
-            for (frame, raw) in format::decode_frames(bytes.into()).map_err(Failure::failed)? {
-                let written_ms = manifest::written_ms(&frame).unwrap_or(restored.last_written_ms);
-                if Some(frame.index) > base_last && written_ms > self.until_ms {
-                    is_over = true;
-                    break;
-                }
-                if Some(frame.index) > snapshot_index {
-                    notes.extend(remote_notes(&frame));
-                }
-                restored = Restored { last_index: frame.index, last_written_ms: written_ms };
-                frames.push((LogPosition { term: frame.term, index: frame.index }, raw));
-            }
-            restoration.add_entries(frames).await?;
-            if is_over {
-                break;
-            }
-        }
-        Ok((restoration, restored, notes))
-    }
-}
-
-/// The objects of tiered storage that the tables name once a node has applied `notes`, which follow the snapshot.
-fn objects(
-    restoration: &Restoration,
-    notes: Vec<NoteRemote>,
-) -> Result<Vec<RemoteSegment>, Failure> {
-    let mut segments = restoration.remote_segments().map_err(unreadable)?;
-    for note in notes {
-        segments.retain(|segment| segment.first_index >= note.forget_before);
-        let end = segments.last().map_or(0, |last| last.next_index);
-        segments.extend(note.segment.filter(|segment| segment.first_index >= end));
-    }
-    Ok(segments)
-}
-
-fn unreadable(error: std::io::Error) -> Failure {
-    Failure::failed(format!("the state cannot be read: {error}"))
-}
-
-/// What an entry says about objects of tiered storage.
-fn remote_notes(frame: &Frame) -> Vec<NoteRemote> {
-    let decoded = manifest::written_ms(frame).and_then(|_| command::decode_entry(&frame.body).ok());
-    let commands = decoded.into_iter().flat_map(|(_, commands)| commands);
-    let notes = commands.filter_map(|command| match command {
-        Command::NoteRemote(note) => Some(note),
-        _ => None,
-    });
-    notes.collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use raftmq_broker::command;
+
     use super::*;
 
     /// A backup whose parts of the log end with these entries, each written at ten times its index.
@@ -324,7 +293,11 @@ mod tests {
         let plan = Plan::new(&[backup], 30).unwrap();
         let meter = Meter::new(output::OutputArgs { output: output::Format::Json }, 0);
         let data = scratch.path().join("data");
-        let failure = plan.restore(&store, &data, meter).await.unwrap_err().to_string();
+        let failure = plan
+            .restore(&store, Recovery::default(), &data, false, meter)
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(failure.contains(&output::time_ms(40)), "{failure}");
         assert!(!data.exists());
     }
@@ -336,7 +309,11 @@ mod tests {
         let plan = Plan::new(&[backup(0, &[5])], u64::MAX).unwrap();
         let meter = Meter::new(output::OutputArgs { output: output::Format::Json }, 0);
         let data = scratch.path().join("data");
-        let failure = plan.restore(&store, &data, meter).await.unwrap_err().to_string();
+        let failure = plan
+            .restore(&store, Recovery::default(), &data, false, meter)
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(failure.contains(&format!("delete {}", data.display())), "{failure}");
     }
 }

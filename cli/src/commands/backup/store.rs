@@ -5,11 +5,12 @@
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use futures::future::join_all;
 use md5::Digest as _;
 use md5::Md5;
-use raftmq_proto::raftmq::RemoteSegment;
+use raftmq_proto::raftmq::StoredObject;
 use raftmq_raft_store::objects::Objects;
 use raftmq_raft_store::objects::name_of;
 use serde::Deserialize;
@@ -29,7 +30,7 @@ pub struct Content {
     pub bytes: u64,
 }
 
-pub struct Store(Objects);
+pub struct Store(Arc<Objects>);
 
 impl Store {
     /// `place` is a directory, or a URL such as `s3://bucket/folder`.
@@ -38,7 +39,11 @@ impl Store {
             // For example an unset variable in a script. The files would go to the current directory.
             return Err(Failure::usage("PLACE is an empty text: name a directory or a URL"));
         }
-        Objects::open(place).map(Self).map_err(Failure::usage)
+        Objects::open(place).map(|objects| Self(Arc::new(objects))).map_err(Failure::usage)
+    }
+
+    pub fn objects(&self) -> &Arc<Objects> {
+        &self.0
     }
 
     /// See [`Objects::moved_bytes`].
@@ -116,7 +121,7 @@ impl Store {
     }
 
     /// Checks that this place, the `tier_to` of a group, has the objects of `segments` in their full length.
-    pub async fn check_tiered(&self, segments: &[RemoteSegment]) -> Result<(), Failure> {
+    pub async fn check_tiered(&self, segments: &[StoredObject]) -> Result<(), Failure> {
         let mut missing = Vec::new();
         for some in segments.chunks(ASKED_TOGETHER) {
             let names = Vec::from_iter(some.iter().map(name_of));
@@ -163,7 +168,8 @@ impl Store {
 }
 
 impl Content {
-    fn name(&self) -> String {
+    /// Returns the name of its file in the store.
+    pub fn name(&self) -> String {
         format!("files/{}", self.md5)
     }
 }

@@ -14,9 +14,16 @@ use futures::future::join_all;
 use raftmq_broker::command;
 use raftmq_proto::names;
 use raftmq_raft_store::commit_log::inspect::Damage;
+use raftmq_raft_store::offline::Recovery;
+use raftmq_raft_store::offline::Report;
 use raftmq_raft_store::offline::Survivor;
+use raftmq_raft_store::offline::Target;
 use serde::Serialize;
 
+use crate::commands::backup;
+use crate::commands::recovery;
+use crate::commands::recovery::MissingView;
+use crate::commands::recovery::Scratch;
 use crate::exit::Exit;
 use crate::exit::Failure;
 use crate::output;
@@ -30,7 +37,23 @@ pub struct RecoverArgs {
     #[arg(long = "data-dir", required = true, value_name = "DIRECTORY")]
     data_dirs: Vec<PathBuf>,
 
-    /// Run the recovery; without this, the command only shows what each node has
+    /// Also use the newest backup of this broker group in this directory or bucket
+    #[arg(long, value_name = "PLACE")]
+    backup: Option<String>,
+
+    /// Also use the objects in the tier_to of this broker group
+    #[arg(long, value_name = "PLACE")]
+    tier_to: Option<String>,
+
+    /// Write the new group into this empty directory [default: the most up-to-date --data-dir, whose old data is moved aside]
+    #[arg(long, value_name = "DIRECTORY")]
+    into: Option<PathBuf>,
+
+    /// For the run without --execute: a directory with room for twice the state store [default: the system's temporary directory]
+    #[arg(long, value_name = "DIRECTORY")]
+    scratch: Option<PathBuf>,
+
+    /// Run the recovery; without this, the command only reports what the sources have and lack
     #[arg(long, requires = "broker_group_id")]
     execute: bool,
 
@@ -38,7 +61,7 @@ pub struct RecoverArgs {
     #[arg(long = "group-id", value_name = "ID")]
     broker_group_id: Option<String>,
 
-    /// Use a node whose data is damaged, and give up what this command shows under DAMAGE
+    /// Accept the loss of what this command reports as missing
     #[arg(long, requires = "execute")]
     accept_damage: bool,
 }
@@ -47,10 +70,21 @@ pub struct RecoverArgs {
 struct View {
     #[serde(rename = "group_id")]
     broker_group_id: String,
-    /// The one with most, first.
+    /// The most up-to-date one comes first.
     nodes: Vec<NodeView>,
-    /// Its next start makes a new group.
+    /// The last entry that any source has.
+    last_index: u64,
+    /// When that was written. What was acknowledged later is missing.
+    last_written: String,
+    #[serde(flatten)]
+    missing: MissingView,
+    /// Whether the recovery needs `--accept-damage`.
+    is_damaged: bool,
     executed: bool,
+    /// The data directory of the new group.
+    data_dir: String,
+    /// The folder that holds what that directory held before.
+    replaced: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -62,66 +96,101 @@ struct NodeView {
     last_term: u64,
     /// Entries before the last one that cannot be read.
     gap_entries: u64,
-    /// When its last command was written: what was acknowledged later may be missing.
+    /// When its last command was written.
     last_written: String,
-    /// Where its log cannot be read; of the first node also the newer entries that another one has.
+    /// Where its log cannot be read.
     damages: Vec<String>,
 }
 
 pub async fn run(args: RecoverArgs, output: OutputArgs) -> Result<(), Failure> {
     let survivors = args.data_dirs.iter().map(|directory| read(directory, output));
     let mut survivors = survivors.collect::<Result<Vec<_>, _>>()?;
-    survivors.sort_by_cached_key(|survivor| NodeView::from(survivor).rank());
-    let broker_group_ids =
-        Vec::from_iter(survivors.iter().map(|it| format!("{:016x}", it.group_id)));
-    let broker_group_id = broker_group_ids[0].clone();
-    if let Some(other) = broker_group_ids.iter().find(|other| **other != broker_group_id) {
-        let text = format!("these are nodes of two broker groups: {broker_group_id} and {other}");
+    // The term comes first: the last entries of an earlier one may never have been acknowledged.
+    survivors.sort_by_key(|it| (Reverse(it.last), may_lack_end(it), it.damages.len()));
+    let (best, broker_group_id) = (&survivors[0], format!("{:016x}", survivors[0].group_id));
+    if let Some(other) = survivors.iter().find(|other| other.group_id != best.group_id) {
+        let text = format!(
+            "these are nodes of two broker groups: {broker_group_id} and {:016x}",
+            other.group_id
+        );
         return Err(Failure::usage(text));
     }
-    let mut nodes = Vec::from_iter(survivors.iter().map(NodeView::from));
-    let lacking = newer_entries(&nodes);
-    nodes[0].damages.extend(lacking);
-    let view = View { broker_group_id, nodes, executed: args.execute };
     if args.execute {
-        if args.broker_group_id.as_ref() != Some(&view.broker_group_id) {
-            let text = format!(
-                "--group-id is not that of this broker group, which is {}",
-                view.broker_group_id
-            );
+        if args.broker_group_id.as_ref() != Some(&broker_group_id) {
+            let text =
+                format!("--group-id is not that of this broker group, which is {broker_group_id}");
             return Err(Failure::usage(text));
         }
-        let best = survivors.remove(0);
-        check_that_nobody_runs(&best, &survivors).await?;
-        let damage = view.nodes[0].damages.join("; ");
-        if !damage.is_empty() && !args.accept_damage {
-            let text = format!("the data of node {} is damaged: {damage}", best.node_id);
-            return Err(Failure::failed(text).hint(
-                "another node or a backup may have more. To give up what is named here, add --accept-damage",
+        check_that_nobody_runs(&survivors).await?;
+    }
+    let scratch = (!args.execute).then(|| Scratch::new(args.scratch.clone())).transpose()?;
+    let target = match scratch.as_ref().map(|it| &it.0).or(args.into.as_ref()) {
+        Some(directory) => Target::empty(directory)?,
+        None => Target::replacing(best)?,
+    };
+    let report = recovery::unless_stopped(merge(&args, &survivors, &target, output)).await;
+    let report =
+        report.or_else(|failure| target.discard().map_err(Failure::from).and(Err(failure)))?;
+    let mut view = View {
+        broker_group_id,
+        nodes: survivors.iter().map(NodeView::from).collect(),
+        last_index: report.last_index,
+        last_written: output::time_ms(report.last_written_ms),
+        missing: MissingView::from(&report),
+        is_damaged: !report.is_complete() || may_lack_end(best),
+        executed: args.execute,
+        data_dir: args.into.as_ref().unwrap_or(&best.directory).display().to_string(),
+        replaced: None,
+    };
+    if args.execute {
+        let damage = format!("{}\n{}", view.nodes[0].damages.join("; "), view.missing.text());
+        if view.is_damaged && !args.accept_damage {
+            target.discard()?;
+            return Err(Failure::failed(format!("the data of node {} is damaged: {}", best.node_id, damage.trim())).hint(
+                "another node (--data-dir), --backup or --tier-to may have more. To accept this loss, add --accept-damage",
             ));
         }
-        let accepted = match damage.is_empty() {
-            true => damage,
-            false => format!(", with this damage: {damage}"),
-        };
         let origin = format!(
-            "made by `raftmq cluster recover` at {} from node {} of group {}, whose last entry is {} of term {}{accepted}\n",
+            "made by `raftmq cluster recover` at {} from group {}, up to its entry {}\n{}",
             output::time(SystemTime::now()),
-            best.node_id,
             view.broker_group_id,
-            best.last.index,
-            best.last.term
+            report.last_index,
+            damage.trim_start()
         );
-        best.begin_new_group(&origin)?;
+        view.replaced = target.commit(&report, &origin)?.map(|folder| folder.display().to_string());
     }
-    output.print(&view, text)
+    output.print(&view, |view| text(view, &args))
 }
 
-/// What the first node lacks of the newest entries. A node with large gaps ranks lower, but they may be in what was consumed long ago.
-fn newer_entries(nodes: &[NodeView]) -> Option<String> {
-    let newest = nodes.iter().max_by_key(|node| (node.last_term, node.last_index))?;
-    let count = newest.last_index.checked_sub(nodes[0].last_index).filter(|count| *count > 0)?;
-    Some(format!("it lacks the {count} newest entries, which node {} has", newest.node_id))
+async fn merge(
+    args: &RecoverArgs,
+    survivors: &[Survivor],
+    target: &Target,
+    output: OutputArgs,
+) -> Result<Report, Failure> {
+    let (mut recovery, group_id) = (Recovery::default(), survivors[0].group_id);
+    recovery.is_dry_run = !args.execute;
+    survivors.iter().try_for_each(|survivor| recovery.add_survivor(survivor))?;
+    let mut bytes = survivors.iter().map(|survivor| survivor.bytes).sum();
+    if let Some(place) = &args.backup {
+        bytes +=
+            backup::add_newest(&mut recovery, place, &format!("{group_id:016x}"), target, output)
+                .await?;
+    }
+    if let Some(place) = &args.tier_to {
+        let store = backup::Store::open(place)?;
+        store.check_directory()?;
+        recovery.add_object_store(store.objects().clone(), group_id);
+    }
+    recovery::run(recovery, target, output, bytes).await
+}
+
+/// Returns whether the node may have had entries after its last intact one. No report can list those.
+fn may_lack_end(survivor: &Survivor) -> bool {
+    survivor
+        .damages
+        .iter()
+        .any(|damage| damage.entries.is_empty() || damage.entries.end > survivor.last.index)
 }
 
 fn read(directory: &Path, output: OutputArgs) -> Result<Survivor, Failure> {
@@ -136,11 +205,10 @@ fn read(directory: &Path, output: OutputArgs) -> Result<Survivor, Failure> {
 }
 
 /// A majority that comes back would continue as the old group, beside the new one.
-async fn check_that_nobody_runs(best: &Survivor, others: &[Survivor]) -> Result<(), Failure> {
-    let survivors = std::iter::once(best).chain(others);
-    let members: BTreeSet<_> = survivors.flat_map(|it| &it.members).collect();
+async fn check_that_nobody_runs(survivors: &[Survivor]) -> Result<(), Failure> {
+    let members: BTreeSet<_> = survivors.iter().flat_map(|it| &it.members).collect();
     let asked = members.into_iter().map(async |(node_id, address)| {
-        let objection = best.objection(address).await?;
+        let objection = survivors[0].objection(address).await?;
         Some(format!("node {node_id} at {address} {objection}"))
     });
     let objections: Vec<String> = join_all(asked).await.into_iter().flatten().collect();
@@ -152,15 +220,6 @@ async fn check_that_nobody_runs(best: &Survivor, others: &[Survivor]) -> Result<
         "if a majority of the broker group can start, start it; otherwise stop these first. Add this node to a new group that \
          is there already",
     ))
-}
-
-impl NodeView {
-    /// The lowest is that of the node with the most that can be read; of two with as much, that of the one with less damage.
-    /// The term comes first: the last entries of an earlier one may never have been acknowledged.
-    fn rank(&self) -> (Reverse<(u64, u64)>, usize) {
-        let usable = self.last_index.saturating_sub(self.gap_entries);
-        (Reverse((self.last_term, usable)), self.damages.len())
-    }
 }
 
 impl From<&Survivor> for NodeView {
@@ -188,21 +247,15 @@ fn entry_count(damage: &Damage) -> u64 {
 }
 
 fn damage_text(damage: &Damage) -> String {
-    let Damage { path, offset, rest_bytes, entries, what } = damage;
-    let bytes = match rest_bytes {
-        0 => String::new(),
-        _ => format!(
-            ", and up to {rest_bytes} bytes from offset {offset} to the end of the file are lost"
-        ),
-    };
+    let Damage { path, entries, what, .. } = damage;
     let entries = match entry_count(damage) {
         0 => String::new(),
-        count => format!(" ({count} entries, {} to {})", entries.start, entries.end - 1),
+        _ => format!(" (entries {})", recovery::entries_text(&[entries.into()])),
     };
-    format!("{}: {what}{bytes}{entries}", path.display())
+    format!("{}: {what}{entries}", path.display())
 }
 
-fn text(view: &View) -> String {
+fn text(view: &View, args: &RecoverArgs) -> String {
     let mut table = Table::new([
         ">NODE",
         ">FIRST",
@@ -225,69 +278,33 @@ fn text(view: &View) -> String {
             node.damages.join("; "),
         ]);
     }
-    let Some(best) = view.nodes.first() else { return String::new() };
-    let (more, accept) = match best.damages.is_empty() {
-        true => ("", ""),
-        false => (" DAMAGE says what else may be.", " --accept-damage"),
+    let View { broker_group_id, last_written, data_dir, .. } = view;
+    let next = if view.executed {
+        let old = view.replaced.as_ref().map(|folder| {
+            format!("\nThe old data is in {folder}: delete it once the new group works.")
+        });
+        format!(
+            "{data_dir} holds a new broker group. Start a node there. Start every other node with an empty data directory, \
+             and add it: raftmq cluster add-node HOST:PORT{}",
+            old.unwrap_or_default()
+        )
+    } else {
+        let path = |path: &PathBuf| path.display().to_string();
+        let directories = args.data_dirs.iter().map(|it| ("data-dir", Some(path(it))));
+        let others = [
+            ("backup", args.backup.clone()),
+            ("tier-to", args.tier_to.clone()),
+            ("into", args.into.as_ref().map(path)),
+        ];
+        let options = directories
+            .chain(others)
+            .filter_map(|(name, value)| Some(format!("--{name} {}", names::quoted(&value?))));
+        format!(
+            "What the broker group acknowledged after {last_written} may be missing. If no majority can ever start again, make a \
+             new broker group in {data_dir}:\n  raftmq cluster recover {} --execute --group-id {broker_group_id}{}",
+            Vec::from_iter(options).join(" "),
+            if view.is_damaged { " --accept-damage" } else { "" }
+        )
     };
-    let next = match view.executed {
-        true => format!(
-            "The next start of node {} makes a new broker group of what it has. Start every other node with an empty data \
-             directory, and add it: raftmq cluster add-node HOST:PORT",
-            best.node_id
-        ),
-        false => format!(
-            "Node {} has the most. What the broker group acknowledged after {} may be missing there.{more} If no \
-             majority can ever start again, make a new broker group of it:\n  raftmq cluster recover --data-dir {} --execute --group-id {}{accept}",
-            best.node_id,
-            best.last_written,
-            names::quoted(&best.data_dir),
-            view.broker_group_id
-        ),
-    };
-    format!("broker group {}\n{table}\n{next}\n", view.broker_group_id)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn damage_says_how_much_is_lost_with_it() {
-        let told = |rest_bytes, entries| {
-            let (path, what) = ("a".into(), "bad".into());
-            damage_text(&Damage { path, offset: 9, rest_bytes, entries, what })
-        };
-        assert_eq!(told(0, 0..0), "a: bad");
-        let told = told(700, 4..7);
-        assert!(told.contains("700 bytes from offset 9"), "{told}");
-        assert!(told.contains("3 entries, 4 to 6"), "{told}");
-    }
-
-    #[test]
-    fn the_node_with_the_most_that_can_be_read_is_chosen() {
-        let node = |last_term, last_index, damages: &[&str]| NodeView {
-            data_dir: String::new(),
-            node_id: 1,
-            first_index: 0,
-            last_index,
-            last_term,
-            gap_entries: 2 * damages.len() as u64,
-            last_written: String::new(),
-            damages: damages.iter().map(|it| (*it).to_owned()).collect(),
-        };
-        let lacks = ["entries 3 to 4 are missing"];
-        assert!(node(2, 5, &[]).rank() < node(2, 6, &lacks).rank());
-        assert!(node(2, 5, &[]).rank() < node(2, 7, &lacks).rank());
-        assert!(node(2, 8, &lacks).rank() < node(2, 5, &[]).rank());
-        assert!(node(3, 4, &[]).rank() < node(2, 5, &[]).rank());
-        let newer = newer_entries(&[node(2, 5, &[]), node(2, 6, &lacks)]);
-        assert!(newer.unwrap().contains("the 1 newest entries"));
-        assert_eq!(newer_entries(&[node(3, 4, &[]), node(2, 5, &[])]), None);
-        let view =
-            |node| View { broker_group_id: String::new(), nodes: vec![node], executed: false };
-        assert!(text(&view(node(2, 5, &lacks))).contains("DAMAGE says"));
-        assert!(text(&view(node(2, 5, &lacks))).contains("--accept-damage"));
-        assert!(!text(&view(node(2, 5, &[]))).contains("DAMAGE says"));
-    }
+    format!("broker group {broker_group_id}\n{table}\n{}{next}\n", view.missing.text())
 }

@@ -1,0 +1,56 @@
+//! Lists log entries of which no copy exists, and accepts their loss.
+
+use raftmq_proto::raftmq as wire;
+use tonic::Status;
+
+use super::change;
+use crate::node::Node;
+use crate::state;
+use crate::state::CommandReply;
+use crate::state::command::Command;
+
+/// The most records in a response.
+const RECORDS_MAX: usize = 10_000;
+/// The most messages that one command removes. Nothing else is applied meanwhile.
+const REMOVED_MAX: u32 = 5_000;
+
+pub(crate) async fn list(
+    node: &Node,
+    _: wire::ListLossesRequest,
+) -> Result<wire::ListLossesResponse, Status> {
+    let unavailable = node.raft.unavailable_entries().await.into_iter();
+    let unavailable = unavailable
+        .map(|it| wire::IndexRange { first_index: it.start, next_index: it.end })
+        .collect();
+    let accepted = node.raft.look_up(|store| state::losses(store, 0, RECORDS_MAX)).await;
+    Ok(wire::ListLossesResponse {
+        unavailable,
+        accepted,
+        lost_messages: node.state.read().lost_messages,
+    })
+}
+
+pub(crate) async fn accept(
+    node: &Node,
+    request: wire::AcceptLossRequest,
+) -> Result<wire::ListLossesResponse, Status> {
+    let unavailable = node.raft.unavailable_entries().await;
+    let is_unavailable =
+        |range: &wire::IndexRange| unavailable.contains(&(range.first_index..range.next_index));
+    if let Some(range) = request.ranges.iter().find(|range| !is_unavailable(range)) {
+        return Err(Status::failed_precondition(format!(
+            "the log entries from {} until before {} are not listed as unavailable, so a copy may exist: run `raftmq cluster losses` again",
+            range.first_index, range.next_index
+        )));
+    }
+    let ranges = unavailable
+        .into_iter()
+        .map(|it| wire::IndexRange { first_index: it.start, next_index: it.end });
+    let ranges = Vec::from_iter(ranges.filter(|range| request.ranges.contains(range)));
+    if !ranges.is_empty() {
+        tracing::warn!(?ranges, "an operator accepts the loss of log entries");
+        let command = Command::AcceptLoss(wire::AcceptLoss { ranges, limit: REMOVED_MAX });
+        while matches!(change(node, &command).await?, CommandReply::Moved { .. }) {}
+    }
+    list(node, wire::ListLossesRequest {}).await
+}

@@ -1,0 +1,270 @@
+//! Accepted data loss: removes every reference to log entries of which no copy exists.
+//!
+//! Afterwards no queue and no timer points into the lost range, so consumers, retention, tiered storage and backups need no
+//! special case. The offsets of the remaining messages do not change.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use bytes::Bytes;
+use prost::Message;
+use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::offline::Recover;
+use raftmq_raft_store::state::StateStore;
+
+use super::Applier;
+use super::CommandReply;
+use super::IndexEntry;
+use super::State;
+use super::Step;
+use super::keys;
+use super::table;
+use crate::state;
+use crate::state::command;
+use crate::state::command::Command;
+use crate::state::command::Release;
+
+/// The messages that one command has removed, by topic id and queue id.
+#[derive(Default)]
+struct Removed {
+    /// Their offsets, and the number of those that were not in the queue yet.
+    queues: BTreeMap<(u32, u32), (BTreeSet<u64>, u64)>,
+    count: usize,
+}
+
+impl Removed {
+    fn add(&mut self, topic_id: u32, queue_id: u32, offset: Option<u64>) {
+        let (offsets, waiting) = self.queues.entry((topic_id, queue_id)).or_default();
+        offsets.extend(offset);
+        *waiting += u64::from(offset.is_none());
+        self.count += 1;
+    }
+
+    /// Returns one record for each run of consecutive offsets. Purged topics have lost nothing.
+    fn records(&self, state: &State, accepted_ms: u64) -> Vec<wire::LossRecord> {
+        let mut records = Vec::new();
+        for (&(topic_id, queue_id), (offsets, waiting)) in &self.queues {
+            let Some(topic) = state.kept_topic(topic_id) else { continue };
+            let record = |first_offset, count| wire::LossRecord {
+                topic: topic.record.name.clone(),
+                lite_topic: topic
+                    .lite
+                    .get(queue_id)
+                    .map(|lite| lite.name.to_string())
+                    .unwrap_or_default(),
+                queue_id,
+                first_offset,
+                count,
+                accepted_ms,
+            };
+            let offsets = Vec::from_iter(offsets.iter().copied());
+            let runs = offsets.chunk_by(|offset, next| offset + 1 == *next);
+            records.extend(runs.map(|run| record(Some(run[0]), run.len() as u64)));
+            records.extend((*waiting > 0).then(|| record(None, *waiting)));
+        }
+        records
+    }
+}
+
+impl Step<'_> {
+    /// Replies `Done` when the ranges are recorded as lost, and `Moved` if the leader must repeat the command.
+    pub(super) fn accept_loss(
+        &mut self,
+        state: &mut State,
+        command: &wire::AcceptLoss,
+    ) -> CommandReply {
+        // The scans below do not see references that an earlier command of this entry has written.
+        if self.ordinal > 0 {
+            return CommandReply::Moved { count: 0 };
+        }
+        let limit = if command.limit == 0 { usize::MAX } else { command.limit as usize };
+        let ranges =
+            command.ranges.iter().map(|it| it.first_index..it.next_index.min(self.position.index));
+        let (ranges, mut removed) =
+            (Vec::from_iter(ranges.filter(|it| !it.is_empty())), Removed::default());
+        for entries in &ranges {
+            self.lose_timers(state, entries, limit, &mut removed);
+            for (topic_id, queue_id, offset) in
+                self.messages_in(state, entries, limit - removed.count)
+            {
+                if self.take_out(state, topic_id, queue_id, offset).is_some() {
+                    removed.add(topic_id, queue_id, Some(offset));
+                }
+            }
+        }
+        let prefix = keys::log_index_key(table::LOSS, self.position.index);
+        for (number, record) in (0_u32..).zip(removed.records(state, self.time_ms)) {
+            state.lost_messages += record.count;
+            self.batch.put(&[&prefix[..], &number.to_be_bytes()].concat(), &record.encode_to_vec());
+        }
+        self.batch.put(&[table::COUNTERS, 5], &state.lost_messages.to_be_bytes());
+        if removed.count == limit {
+            return CommandReply::Moved { count: limit as u64 };
+        }
+        ranges.into_iter().for_each(|entries| self.batch.lose_entries(entries));
+        CommandReply::Done
+    }
+
+    /// Removes the delayed messages, half messages and messages of compacted topics whose records are in `entries`.
+    fn lose_timers(
+        &mut self,
+        state: &mut State,
+        entries: &Range<u64>,
+        limit: usize,
+        removed: &mut Removed,
+    ) {
+        let mut timers = Vec::new();
+        state::timers_in_log(self.store, entries.clone(), |timer| {
+            let has_room = removed.count + timers.len() < limit;
+            timers
+                .extend(self.any_timer(&timer).filter(|_| has_room).map(|record| (timer, record)));
+            has_room
+        });
+        for (timer, record) in timers {
+            self.drop_timer(state, &timer, &record);
+            removed.add(record.topic_id, record.queue_id, record.newest.map(|it| it.queue_offset));
+        }
+    }
+
+    /// Returns the topic id, queue id and offset of the first `limit` messages whose records are in `entries`.
+    fn messages_in(
+        &self,
+        state: &State,
+        entries: &Range<u64>,
+        limit: usize,
+    ) -> Vec<(u32, u32, u64)> {
+        let mut found = Vec::new();
+        // These were enqueued after their record was stored.
+        let moved = |index| keys::log_index_key(table::MOVED, index);
+        self.scan(&moved(entries.start), &moved(entries.end), |key| {
+            let (topic_id, queue_id, offset) =
+                (keys::u32_at(key, 9), keys::u32_at(key, 13), keys::u64_at(key, 17));
+            // The key outlives its message until the next trim.
+            let entry = self.get(&keys::offset_key(table::INDEX, &[topic_id, queue_id], offset));
+            let is_lost =
+                entry.is_some_and(|it| entries.contains(&IndexEntry::decode(&it).log_index));
+            found.extend(is_lost.then_some((topic_id, queue_id, offset)));
+            found.len() < limit
+        });
+        for (&topic_id, topic) in state.topics.iter().chain(&state.deleted_topics) {
+            // `first` may differ between replicas, but it is never later than the first message.
+            let may_have = |queue: &state::Queue| {
+                queue.min < queue.max && queue.first.enqueued_index < entries.end
+            };
+            for (queue_id, queue) in
+                topic.queues_from(0).filter(|(_, it)| it.newest.is_none() && may_have(it))
+            {
+                if found.len() >= limit {
+                    break;
+                }
+                let first = |from, to| self.first_index_entry(topic_id, queue_id, from, to);
+                let from =
+                    state::first_where(*queue, first, |it| it.enqueued_index() >= entries.start);
+                self.index_entries((topic_id, queue_id), from, queue.max, |offset, entry| {
+                    let is_within = entry.enqueued_index() < entries.end;
+                    found.extend(
+                        (is_within && entry.requeued_index.is_none())
+                            .then_some((topic_id, queue_id, offset)),
+                    );
+                    is_within && found.len() < limit
+                });
+            }
+        }
+        found.truncate(limit);
+        found
+    }
+
+    /// Adapts a command that follows entries which an offline recovery has skipped. Those may have assigned offsets and
+    /// ids, so the numbers in `command` may mean something else now. Returns `None` to ignore it.
+    pub(super) fn after_gap(&mut self, state: &mut State, command: Command) -> Option<Command> {
+        match command {
+            Command::Send(send) => Some(Command::Send(self.address_by_name(state, send))),
+            // Without these, consumers get messages again, and none is skipped.
+            Command::Checkout(_)
+            | Command::Ack(_)
+            | Command::ChangeInvisible(_)
+            | Command::DeadLetter(_)
+            | Command::Renew(_)
+            | Command::SetOffsets(_)
+            | Command::CommitOffsets(_)
+            | Command::Redrive(_)
+            | Command::Discard(_)
+            // The retention of the new group decides again.
+            | Command::Trim(_)
+            | Command::TrimQueues(_)
+            | Command::ExpireLiteTopics(_) => None,
+            command => Some(command),
+        }
+    }
+
+    /// Directs `send` to the topic and lite topics that its records name, and creates those whose creation was skipped.
+    fn address_by_name(&mut self, state: &mut State, mut send: command::Send) -> command::Send {
+        let record = |message: &command::NewMessage| {
+            wire::Message::decode(message.record.clone()).unwrap_or_default()
+        };
+        let Some(first) = send.messages.first() else { return send };
+        let wire::Message { topic: name, message_type, .. } = record(first);
+        // Retries and dead letters name the topic from which they came.
+        let is_meant =
+            |topic: &state::Topic| topic.record.name == name || topic.record.name.starts_with('%');
+        if !name.is_empty() && !state.kept_topic(send.topic_id).is_some_and(is_meant) {
+            let create = wire::CreateTopic {
+                name: name.clone(),
+                queue_count: 1,
+                message_types: vec![message_type],
+                compacted: matches!(first.release, Release::Newest { .. }),
+                ..Default::default()
+            };
+            if state.topic(&name).is_none() {
+                let times = wire::Times { id: command::key_hash(&name) | 1, ..Default::default() };
+                let created = self.carry_out_at(
+                    state,
+                    Command::At(Box::new(Command::CreateTopic(create)), times),
+                );
+                tracing::warn!(
+                    topic = name,
+                    is_created = created.is_ok(),
+                    "a missing entry had created this topic"
+                );
+            }
+            send.topic_id = state.topic(&name).map_or(send.topic_id, |topic| topic.record.id);
+        }
+        for message in send.messages.iter_mut().filter(|message| state::is_lite(message.queue_id)) {
+            let Some(name) = record(message).lite_topic else { continue };
+            let create =
+                wire::CreateLiteTopics { topic_id: send.topic_id, names: vec![name.clone()] };
+            let topic = self
+                .create_lite(state, &create)
+                .ok()
+                .and_then(|_| state.topics.get(&send.topic_id));
+            message.queue_id =
+                topic.and_then(|topic| topic.lite.id(&name)).unwrap_or(message.queue_id);
+        }
+        send
+    }
+}
+
+impl Applier {
+    /// Returns the state machine for an offline recovery.
+    pub fn for_recovery() -> Box<dyn Recover> {
+        Box::new(Self::new(std::sync::Arc::default(), Box::new(|_, _| ())))
+    }
+}
+
+impl Recover for Applier {
+    fn skip_entries(&mut self) {
+        self.has_skipped = true;
+    }
+
+    fn accept_loss(&self, entries: &[Range<u64>]) -> Bytes {
+        let ranges =
+            entries.iter().map(|it| wire::IndexRange { first_index: it.start, next_index: it.end });
+        let accept = Command::AcceptLoss(wire::AcceptLoss { ranges: ranges.collect(), limit: 0 });
+        command::encode_entry(self.state.read().time_ms, &[command::encode(&accept)])
+    }
+
+    fn losses(&self, store: &StateStore, index: u64) -> Vec<wire::LossRecord> {
+        state::losses(store, index, usize::MAX)
+    }
+}

@@ -1,0 +1,84 @@
+//! `raftmq cluster losses` and `raftmq cluster accept-loss`.
+
+use clap::Args;
+use raftmq_client::Admin;
+use raftmq_proto::raftmq::AcceptLossRequest;
+use raftmq_proto::raftmq::IndexRange;
+use raftmq_proto::raftmq::ListLossesRequest;
+use raftmq_proto::raftmq::ListLossesResponse;
+use raftmq_proto::raftmq::admin_client::AdminClient;
+use serde::Serialize;
+
+use crate::commands::recovery;
+use crate::commands::recovery::EntriesView;
+use crate::commands::recovery::LossView;
+use crate::exit::Failure;
+use crate::output::OutputArgs;
+
+#[derive(Args)]
+pub struct AcceptLossArgs {
+    /// Log entries as `raftmq cluster losses` lists them, such as 412 or 500-730
+    #[arg(required = true, value_parser = parse_range, value_name = "ENTRIES")]
+    ranges: Vec<IndexRange>,
+}
+
+fn parse_range(text: &str) -> Result<IndexRange, String> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    match (first.parse::<u64>(), last.parse::<u64>()) {
+        (Ok(first_index), Ok(last)) if first_index <= last => {
+            Ok(IndexRange { first_index, next_index: last.saturating_add(1) })
+        }
+        _ => {
+            Err("expected a log index, or two in ascending order, such as 412 or 500-730"
+                .to_owned())
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct View {
+    /// Entries that no node and no object has, and whose loss has not been accepted.
+    unavailable_entries: Vec<EntriesView>,
+    accepted: Vec<LossView>,
+    lost_messages: u64,
+}
+
+pub async fn list(admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
+    print(&admin.call(ListLossesRequest {}, AdminClient::list_losses).await?, admin, output)
+}
+
+pub async fn accept(
+    args: AcceptLossArgs,
+    admin: &Admin,
+    output: OutputArgs,
+) -> Result<(), Failure> {
+    let request = AcceptLossRequest { ranges: args.ranges };
+    print(&admin.call(request, AdminClient::accept_loss).await?, admin, output)
+}
+
+fn print(losses: &ListLossesResponse, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
+    let view = View {
+        unavailable_entries: losses
+            .unavailable
+            .iter()
+            .map(|it| (&(it.first_index..it.next_index)).into())
+            .collect(),
+        accepted: losses.accepted.iter().map(LossView::from).collect(),
+        lost_messages: losses.lost_messages,
+    };
+    output.print(&view, |view| {
+        let accepted = recovery::losses_table(&view.accepted).text_or("no accepted loss has removed a message");
+        if view.unavailable_entries.is_empty() {
+            return accepted;
+        }
+        let ranges = losses.unavailable.iter().map(|it| format!("{}-{}", it.first_index, it.next_index - 1));
+        format!(
+            "{}\nNo node and no object has these log entries intact: {}. If no copy can be brought back, remove their messages \
+             for good:\n  raftmq cluster accept-loss {}{}",
+            accepted.trim_end(),
+            recovery::entries_text(&view.unavailable_entries),
+            Vec::from_iter(ranges).join(" "),
+            admin.broker_group().map(|name| format!(" --broker-group {name}")).unwrap_or_default()
+        )
+    })
+}

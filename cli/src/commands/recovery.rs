@@ -1,0 +1,201 @@
+//! Runs an offline recovery and describes its result, for `backup restore`, `backup verify` and `cluster recover`.
+
+use std::fs::DirBuilder;
+use std::io::ErrorKind;
+use std::ops::Range;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use raftmq_broker::Applier;
+use raftmq_proto::raftmq::LossRecord;
+use raftmq_raft_store::offline::Recovery;
+use raftmq_raft_store::offline::Report;
+use raftmq_raft_store::offline::Target;
+use serde::Serialize;
+
+use crate::exit::Exit;
+use crate::exit::Failure;
+use crate::output;
+use crate::output::OutputArgs;
+use crate::output::Table;
+use crate::progress::Progress;
+use crate::stop;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+/// The most ranges that a sentence lists. JSON output has all of them.
+const RANGES_SHOWN_MAX: usize = 10;
+
+/// Merges the sources of `recovery`, which hold about `total_bytes`, into `target`.
+pub async fn run(
+    recovery: Recovery,
+    target: &Target,
+    output: OutputArgs,
+    total_bytes: u64,
+) -> Result<Report, Failure> {
+    let (bytes_read, mut progress) =
+        (recovery.bytes_read.clone(), Progress::new(output, total_bytes));
+    let mut running = Box::pin(recovery.run(target, Applier::for_recovery()));
+    loop {
+        tokio::select! {
+            report = &mut running => return report.map_err(Failure::failed),
+            () = tokio::time::sleep(PROGRESS_INTERVAL) => {
+                let bytes = bytes_read.load(Ordering::Relaxed);
+                progress.show(bytes, &format!("{} of about {}", output::bytes(bytes), output::bytes(total_bytes)));
+            }
+        }
+    }
+}
+
+/// Runs `work` until SIGTERM or Ctrl-C. Either signal drops it, so that it can delete its temporary files.
+pub async fn unless_stopped<T>(
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let stop = stop::requested()?;
+    tokio::select! {
+        result = Box::pin(work) => result,
+        () = stop => Err(Failure::new(Exit::Unavailable, "interrupted before the end")),
+    }
+}
+
+/// A private temporary directory for a dry run. It is deleted when this value is dropped.
+pub struct Scratch(pub PathBuf);
+
+impl Scratch {
+    /// Creates it in `parent`, or in the system's temporary directory.
+    pub fn new(parent: Option<PathBuf>) -> Result<Self, Failure> {
+        let name = format!("raftmq-verify-{}", std::process::id());
+        let directory = parent.unwrap_or_else(std::env::temp_dir).join(name);
+        // Other users can read the temporary directory, and the state includes secret keys.
+        DirBuilder::new().mode(0o700).create(&directory).map_err(|error| {
+            let failure =
+                Failure::failed(format!("could not make {}: {error}", directory.display()));
+            match error.kind() {
+                // Process ids repeat in each container.
+                ErrorKind::AlreadyExists => {
+                    failure.hint("an earlier command was killed there: delete the directory")
+                }
+                _ => failure,
+            }
+        })?;
+        Ok(Self(directory))
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        if let Err(error) = std::fs::remove_dir_all(&self.0) {
+            tracing::warn!(path = %self.0.display(), %error, "could not delete a temporary directory");
+        }
+    }
+}
+
+/// Log entries, both ends included.
+#[derive(Serialize)]
+pub struct EntriesView {
+    first_index: u64,
+    last_index: u64,
+}
+
+impl From<&Range<u64>> for EntriesView {
+    fn from(entries: &Range<u64>) -> Self {
+        Self { first_index: entries.start, last_index: entries.end - 1 }
+    }
+}
+
+/// Lists `ranges` as in `7, 12-19`.
+pub fn entries_text(ranges: &[EntriesView]) -> String {
+    let shown =
+        ranges.iter().take(RANGES_SHOWN_MAX).map(|it| match it.first_index == it.last_index {
+            true => it.first_index.to_string(),
+            false => format!("{}-{}", it.first_index, it.last_index),
+        });
+    let more = (ranges.len() > RANGES_SHOWN_MAX)
+        .then(|| format!("and {} more ranges", ranges.len() - RANGES_SHOWN_MAX));
+    Vec::from_iter(shown.chain(more)).join(", ")
+}
+
+/// Lost messages of one queue.
+#[derive(Serialize)]
+pub struct LossView {
+    topic: String,
+    lite_topic: Option<String>,
+    queue_id: u32,
+    /// `None` for delayed and half messages, which had no offset yet.
+    first_offset: Option<u64>,
+    count: u64,
+}
+
+impl From<&LossRecord> for LossView {
+    fn from(record: &LossRecord) -> Self {
+        let LossRecord { topic, lite_topic, queue_id, first_offset, count, .. } = record.clone();
+        Self {
+            topic,
+            lite_topic: Some(lite_topic).filter(|it| !it.is_empty()),
+            queue_id,
+            first_offset,
+            count,
+        }
+    }
+}
+
+pub fn losses_table(losses: &[LossView]) -> Table {
+    let mut table = Table::new(["TOPIC", "QUEUE", "OFFSETS", ">LOST MESSAGES"]);
+    for loss in losses {
+        let offsets = match (loss.first_offset, loss.count) {
+            (None, _) => "none yet (delayed or half)".to_owned(),
+            (Some(first), 1) => first.to_string(),
+            (Some(first), count) => format!("{first}-{}", first + count - 1),
+        };
+        let queue = loss.lite_topic.clone().unwrap_or_else(|| loss.queue_id.to_string());
+        table.row([loss.topic.clone(), queue, offsets, loss.count.to_string()]);
+    }
+    table
+}
+
+/// What no source of a recovery had.
+#[derive(Default, Serialize)]
+pub struct MissingView {
+    missing_entries: Vec<EntriesView>,
+    /// Missing entries that no state had applied, so their content is unknown.
+    unknown_entries: Vec<EntriesView>,
+    lost_messages: Vec<LossView>,
+}
+
+impl From<&Report> for MissingView {
+    fn from(report: &Report) -> Self {
+        let mut missing = [&report.missing[..], &report.unapplied].concat();
+        missing.sort_by_key(|entries| entries.start);
+        missing.dedup_by(|later, earlier| later.end <= earlier.end);
+        Self {
+            missing_entries: missing.iter().map(EntriesView::from).collect(),
+            unknown_entries: report.unapplied.iter().map(EntriesView::from).collect(),
+            lost_messages: report.losses.iter().map(LossView::from).collect(),
+        }
+    }
+}
+
+impl MissingView {
+    /// Returns whole lines, or nothing if no entry is missing.
+    pub fn text(&self) -> String {
+        if self.missing_entries.is_empty() {
+            return String::new();
+        }
+        let mut text = format!(
+            "No source has these log entries intact: {}.\n",
+            entries_text(&self.missing_entries)
+        );
+        if !self.lost_messages.is_empty() {
+            text += &losses_table(&self.lost_messages).to_string();
+        }
+        if !self.unknown_entries.is_empty() {
+            text += &format!(
+                "The content of these is unknown: {}. Later messages may get other offsets, and consumers receive again what \
+                 they consumed after that.\n",
+                entries_text(&self.unknown_entries)
+            );
+        }
+        text
+    }
+}

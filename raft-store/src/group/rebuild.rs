@@ -1,0 +1,195 @@
+//! Compares this node's state with that of its peers, and replaces it if it is wrong.
+//!
+//! Every node requests the applied index and state hash of the others at short intervals, and compares
+//! them with its own hash at that index. A node whose hash differs from that of a quorum, or whose
+//! tables are corrupt, is quarantined: it does not lead and serves no reads. It then fetches a peer's
+//! snapshot and replays its own log from there. Its log is intact, so it remains a voter.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftmq_env::task;
+use raftmq_proto::checksum::Checksummed as _;
+use raftmq_proto::raftmq as wire;
+use tokio::sync::watch;
+use tonic::Status;
+use tonic::Streaming;
+
+use super::Member;
+use super::RaftHandle;
+use super::bootstrap::ASK_TIMEOUT;
+use super::install;
+use super::leadership;
+use crate::network::ChunkStream;
+use crate::network::guarding;
+use crate::segments::CHUNK_BYTES;
+use crate::segments::Peers;
+use crate::segments::Sources;
+use crate::snapshot::Incoming;
+use crate::types;
+use crate::types::NodeId;
+
+/// The interval between two comparisons, and between two attempts to rebuild.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// How long a node waits to apply as much as a peer has.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
+/// The source of this trouble in the status of the node.
+const SOURCE: &str = "state";
+
+/// Runs for as long as the node. `damage` reports corrupt tables that a follower has found.
+pub(super) async fn verify_forever(member: Arc<Member>, mut damage: watch::Receiver<String>) {
+    loop {
+        let verdict = match damage.has_changed() {
+            Ok(true) if member.log.can_rejoin() => {
+                let why = format!("its tables are damaged ({})", *damage.borrow_and_update());
+                Some((why, Vec::from_iter(member.segments.peers.all().into_iter().map(|it| it.1))))
+            }
+            _ => compare(&member).await,
+        };
+        if let Some((why, sources)) = verdict {
+            quarantine(&member, &why, &sources).await;
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// Compares state hashes once. If a quorum has another state, returns why this node is wrong, and the
+/// addresses of nodes that are right.
+async fn compare(member: &Member) -> Option<(String, Vec<String>)> {
+    let membership = member.server_metrics().membership_config;
+    let (own_id, group_id) = (member.config.node_id, member.log.identity().group_id);
+    let others = membership.nodes().filter(|(id, _)| **id != own_id && member.is_member());
+    let asked = others.filter_map(|(id, _)| member.directory.get(*id)).map(async |node| {
+        let mut client = member.segments.peers.client(&node.peer_address);
+        let status =
+            tokio::time::timeout(ASK_TIMEOUT, client.node_status(wire::NodeStatusRequest {}));
+        let status = status.await.ok()?.ok()?.into_inner();
+        let is_member = status.group_id == group_id && status.volume_id == node.volume_id;
+        let wait = member.raft.wait(Some(CATCH_UP_TIMEOUT));
+        is_member.then_some(())?;
+        // If it times out, a later round compares.
+        let _ = wait.applied_index_at_least(Some(status.applied_index), "comparing states").await;
+        let is_same = member.shared.state_hash_at(status.applied_index)? == status.state_hash;
+        Some((status.node_id, (is_same, status)))
+    });
+    let compared = BTreeMap::from_iter(
+        futures::future::join_all(Vec::from_iter(asked)).await.into_iter().flatten(),
+    );
+    *member.same_state_as.lock() =
+        compared.iter().filter(|(_, it)| it.0).map(|(id, _)| *id).collect();
+
+    let voters = Vec::from_iter(membership.voter_ids());
+    // A peer's `same_state_as` is from its last round, so only nodes that differ from this one now count.
+    let is_quorum = |status: &&wire::NodeStatusResponse| {
+        let agrees = |id: &&NodeId| **id == status.node_id || status.same_state_as.contains(id);
+        let differs = |id: &&NodeId| compared.get(id).is_some_and(|(is_same, _)| !is_same);
+        voters.iter().filter(differs).filter(agrees).count() > voters.len() / 2
+    };
+    let differing = Vec::from_iter(compared.values().filter(|it| !it.0).map(|(_, status)| status));
+    let trouble = differing.first().map(|it| {
+        format!("its state differs from that of node {} at entry {}", it.node_id, it.applied_index)
+    });
+    let sources =
+        Vec::from_iter(differing.into_iter().filter(is_quorum).map(|it| it.peer_address.clone()));
+    member.note_trouble(SOURCE, trouble.clone().unwrap_or_default());
+    metrics::gauge!("raftmq_state_differs").set(f64::from(trouble.is_some()));
+    Some((trouble?, sources)).filter(|(_, sources)| !sources.is_empty())
+}
+
+/// Takes this node out of service until it has the state of one of `sources`.
+async fn quarantine(member: &Arc<Member>, why: &str, sources: &[String]) {
+    tracing::error!(why, "this node stops serving and rebuilds its state");
+    metrics::counter!("raftmq_state_rebuilds_total").increment(1);
+    member.note_trouble(SOURCE, format!("this node is rebuilding its state, because {why}"));
+    member.set_quarantined(true);
+    for attempt in 0.. {
+        // This does nothing unless the node leads.
+        if let Err(error) = leadership::transfer(member, None).await {
+            tracing::warn!(error, "a quarantined node could not hand leadership over");
+        }
+        // The group may have changed since the verdict, so its current members are tried too.
+        let members = member.segments.peers.all().into_iter().map(|(_, address)| address);
+        let sources = Vec::from_iter(sources.iter().cloned().chain(members));
+        let Some(source) = sources.get(attempt % sources.len().max(1)).cloned() else { break };
+        // It writes files.
+        let rebuilt = task::spawn_reading(rebuild(member.clone(), source.clone())).await;
+        match rebuilt.map_err(io::Error::other).and_then(|result| result) {
+            Ok(()) => break,
+            Err(error) => tracing::error!(source, %error, "could not rebuild the state yet"),
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+    tracing::warn!("this node has rebuilt its state, and serves again");
+    member.note_trouble(SOURCE, String::new());
+    member.set_quarantined(false);
+}
+
+/// Replaces the state with a snapshot of the node at `source`, and applies the later entries again.
+async fn rebuild(member: Arc<Member>, source: String) -> io::Result<()> {
+    let Member { segments, snapshots, shared, log, .. } = &*member;
+    // A start never installs what lies here, and the leader's offers do not interfere.
+    let incoming = Incoming::new(member.config.directory.join(super::start::REBUILD));
+    let (offer, _guard) = request_snapshot(&segments.peers, &source, 0).await?;
+    install::fetch_tables(&segments.peers, &incoming, snapshots, &offer).await?;
+    let snapshot = incoming.describe(&offer)?;
+    // Raft must not see the state jump ahead of what it has applied.
+    let last = snapshot.last().map(|last| last.index);
+    let wait = member.raft.wait(Some(Duration::from_secs(60)));
+    wait.applied_index_at_least(last, "rebuilding the state").await.map_err(io::Error::other)?;
+
+    let mut replica = member.replica.lock().await;
+    let end = shared.applied().next_index();
+    let replayed = async {
+        replica.install(snapshots, &snapshot)?;
+        while shared.applied().next_index() < end {
+            let next = shared.applied().next_index();
+            let frames = segments.obtain(next..end, CHUNK_BYTES, Sources::All).await;
+            for frame in frames.map_err(io::Error::other)? {
+                replica.apply(types::frame_entry(frame)?)?;
+            }
+        }
+        replica.machine.applied();
+        io::Result::Ok(())
+    };
+    // The state is behind what Raft has applied now. Only a start can continue from there.
+    replayed.await.inspect_err(|error| (member.config.on_fatal)(error))?;
+    drop(replica);
+    snapshots.build_again(log, &shared.store).await?;
+    segments.request_survey();
+    incoming.remove()
+}
+
+/// Requests a snapshot that covers the entry at `min_index`. The node keeps it while the stream is open.
+pub(super) async fn request_snapshot(
+    peers: &Peers,
+    address: &str,
+    min_index: u64,
+) -> io::Result<(wire::SnapshotOffer, Streaming<wire::SnapshotOffer>)> {
+    let request = wire::OfferSnapshotRequest { min_index };
+    let mut stream =
+        peers.response(peers.client(address).offer_snapshot(request)).await?.into_inner();
+    let offer = peers.response(stream.message()).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+    Ok((offer.verified().map_err(io::Error::other)?, stream))
+}
+
+impl Member {
+    /// Responds to [`request_snapshot`].
+    pub(crate) async fn offer_snapshot(
+        self: &Arc<Self>,
+        min_index: u64,
+    ) -> Result<ChunkStream<wire::SnapshotOffer>, Status> {
+        let applied = self.shared.applied().index();
+        if self.is_quarantined() {
+            return Err(Status::unavailable("this node is rebuilding its own state"));
+        } else if applied < min_index {
+            let text = format!("this node has applied entry {applied}, and {min_index} is needed");
+            return Err(Status::unavailable(text));
+        }
+        let snapshot = RaftHandle { member: self.clone() }.fresh_snapshot().await;
+        let snapshot = snapshot.map_err(Status::unavailable)?;
+        let offer = snapshot.offer(self.config.own_peer_address()).sealed();
+        Ok(guarding(snapshot, offer))
+    }
+}

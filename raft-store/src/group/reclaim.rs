@@ -1,0 +1,246 @@
+//! Deletes the files that the manifest no longer places on this disk, and builds the snapshots that
+//! must cover them first.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::raft::AppendEntriesRequest;
+use raftmq_env::fs;
+use raftmq_env::task;
+use raftmq_env::time::Instant;
+
+use super::Member;
+use super::Metrics;
+use super::RaftHandle;
+use super::bootstrap::ask_status;
+use super::membership::matched;
+use super::spare;
+use crate::manifest::State;
+use crate::types;
+use crate::types::TypeConfig;
+
+/// The longest wait for a snapshot within one round of retention.
+const SNAPSHOT_WAIT: Duration = Duration::from_secs(10);
+/// The leader keeps the entries that a follower needs, as long as the follower has advanced within
+/// this time. Otherwise a follower that installs a snapshot under load would need the next one at once.
+const ADVANCED_WITHIN: Duration = Duration::from_secs(10);
+/// The room that a follower keeps for entries in transit and for a flush of the state store. On a
+/// small disk it is a quarter of the disk.
+const FREE_BYTES_MIN: u64 = 64 << 20;
+
+impl RaftHandle {
+    /// Builds a snapshot now and returns its last index.
+    ///
+    /// # Errors
+    /// Raft stopped, or it did not finish within a minute.
+    pub async fn snapshot(&self) -> Result<u64, String> {
+        let applied = self.applied().index();
+        self.snapshot_of(applied, Duration::from_secs(60)).await?;
+        let snapshot = self.member.metrics().snapshot;
+        snapshot.filter(|id| id.index >= applied).map(|id| id.index).ok_or_else(|| {
+            "the snapshot is not ready after a minute; it goes on being built".to_owned()
+        })
+    }
+
+    /// Builds a snapshot of everything that is applied, and returns it with a guard.
+    pub(super) async fn fresh_snapshot(&self) -> Result<crate::snapshot::SnapshotFiles, String> {
+        self.snapshot().await?;
+        let snapshots = self.member.snapshots.clone();
+        let newest = task::spawn_blocking(move || snapshots.guard_newest()).await;
+        let newest = newest.map_err(std::io::Error::other).and_then(|newest| newest);
+        newest
+            .map_err(|error| error.to_string())?
+            .ok_or_else(|| "the group has no entries yet".to_owned())
+    }
+
+    /// Waits for a snapshot that covers the entry at `index`, for at most `wait`. Begins one if none is being
+    /// built.
+    pub(super) async fn snapshot_of(&self, index: u64, wait: Duration) -> Result<(), String> {
+        let covers = |metrics: &Metrics| metrics.snapshot.is_some_and(|id| id.index >= index);
+        if !covers(&self.member.metrics()) {
+            tokio::time::sleep(self.member.snapshots.pause()).await;
+        }
+        // Another one may have been built meanwhile.
+        if !covers(&self.member.metrics()) {
+            let raft = &self.member.raft;
+            raft.trigger().snapshot().await.map_err(|error| error.to_string())?;
+            // The caller looks at what there is.
+            let _ = raft.wait(Some(wait)).metrics(covers, "snapshot built").await;
+        }
+        Ok(())
+    }
+
+    /// Lets Raft forget the entries before `index`, as far as a snapshot covers them and no reader needs
+    /// them. It waits at most `wait` for that snapshot. A node that `is_short` of room waits only for
+    /// readers that are active.
+    async fn purge_before(&self, index: u64, wait: Duration, is_short: bool) -> Result<(), String> {
+        let Member { log, snapshots, raft, .. } = &*self.member;
+        let needed_from = || {
+            let followers = if is_short { u64::MAX } else { self.member.needed_by_followers() };
+            snapshots.guarded_from(is_short).min(followers).min(index)
+        };
+        if log.raft_first() >= needed_from() {
+            return Ok(());
+        }
+        self.snapshot_of(needed_from().saturating_sub(1), wait).await?;
+        // A guard that is taken after this is on the newest snapshot, and so covered by this bound.
+        let covered = self.member.metrics().snapshot.map_or(0, |id| id.index + 1);
+        let end = covered.min(needed_from());
+        if end > log.raft_first() {
+            raft.trigger().purge_log(end - 1).await.map_err(|error| error.to_string())?;
+            // Raft purges when no replication reads there. Otherwise the files go in a later round.
+            let purged = async {
+                while log.raft_first() < end {
+                    tokio::time::sleep(Duration::from_millis(10)).await;
+                }
+            };
+            let _ = tokio::time::timeout(Duration::from_millis(200), purged).await;
+        }
+        Ok(())
+    }
+
+    /// Deletes the files of segments that are expired, lost, or remote and visible from this node. Call
+    /// it again for those that a reader still needs.
+    ///
+    /// # Errors
+    /// Raft stopped, or the log is failing.
+    pub async fn reclaim(&self, is_short: bool) -> Result<(), String> {
+        self.purge_past_gaps().await?;
+        let first_file = self.member.log.message_first();
+        let (remote, mut end) = self
+            .look_up(move |store| {
+                let (manifest, mut remote) = (store.manifest(), Vec::new());
+                let end = manifest.first_local(first_file);
+                manifest.scan(first_file, |segment| {
+                    let continues = segment.next_index < end;
+                    let is_intact = manifest
+                        .next_lost(segment.first_index)
+                        .is_none_or(|it| it.start >= segment.next_index);
+                    if segment.state() == State::Remote && segment.next_index <= end && is_intact {
+                        remote.push(segment);
+                    }
+                    continues
+                });
+                (remote, end)
+            })
+            .await;
+        for segment in remote.iter().filter(|it| self.member.log.has_file(it.first_index)) {
+            // If `tier_to` is a directory that is not mounted here, the files are this node's only copy.
+            if self.check_uploaded(segment).await.is_err() {
+                end = segment.first_index;
+                break;
+            }
+        }
+        self.delete_files_before(end, is_short).await
+    }
+
+    /// Raft cannot send an entry that no responding source has. Once it is purged, a follower that needs it gets a snapshot.
+    async fn purge_past_gaps(&self) -> Result<(), String> {
+        let raft_first = self.member.log.raft_first();
+        // This ends the repairs of entries that have expired or are lost.
+        self.unavailable_entries().await;
+        let unavailable = self.member.segments.missing_end();
+        let end = self.look_up(move |store| {
+            let mut end = raft_first.max(unavailable);
+            while let Some(lost) = store.manifest().next_lost(end) {
+                end = lost.end;
+            }
+            end
+        });
+        self.purge_before(end.await.min(self.applied().next_index()), SNAPSHOT_WAIT, true).await
+    }
+
+    async fn delete_files_before(&self, index: u64, is_short: bool) -> Result<(), String> {
+        let Member { log, snapshots, config, .. } = &*self.member;
+        if log.closed_segments().first().is_some_and(|oldest| oldest.end <= index) {
+            self.purge_before(index, SNAPSHOT_WAIT, is_short).await?;
+            log.delete_before(index.min(log.raft_first()))
+                .await
+                .map_err(|error| error.to_string())?;
+        }
+        let (directory, snapshots) = (config.directory.clone(), snapshots.clone());
+        let tidy = task::spawn_blocking(move || {
+            spare::keep(&directory);
+            snapshots.remove_unused()
+        });
+        // A join error means that the node is stopping.
+        tidy.await.unwrap_or(Ok(())).map_err(|error| error.to_string())
+    }
+}
+
+impl Member {
+    /// Records which followers have advanced. The leader calls it at short intervals.
+    pub(super) fn track_followers(&self, metrics: &Metrics) {
+        let mut followers = self.followers.lock();
+        followers.retain(|node_id, _| matched(metrics, *node_id).is_some());
+        for (node_id, _) in metrics.membership_config.nodes() {
+            if let Some(index) = matched(metrics, *node_id)
+                && followers.get(node_id).is_none_or(|(known, _)| *known != index)
+            {
+                followers.insert(*node_id, (index, Instant::now()));
+            }
+        }
+    }
+
+    /// Returns the first entry that an advancing follower still needs from Raft's log.
+    fn needed_by_followers(&self) -> u64 {
+        self.track_followers(&self.metrics());
+        let (followers, raft_first) = (self.followers.lock(), self.log.raft_first());
+        let advancing = followers.values().filter(|(_, at)| at.elapsed() < ADVANCED_WITHIN);
+        advancing
+            .map(|(index, _)| index + 1)
+            .filter(|next| *next >= raft_first)
+            .min()
+            .unwrap_or(u64::MAX)
+    }
+
+    /// Prepares a follower for `request` if that carries a backlog of committed entries. No more
+    /// requests are read until this returns.
+    ///
+    /// A learner takes the backlog at the transfer rate limit. A follower with a nearly full disk deletes
+    /// what the leader has expired: it would otherwise learn of that only at the end of the backlog.
+    pub(crate) async fn admit_backlog(
+        self: &Arc<Self>,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) {
+        let (Some(last), Some(committed)) = (request.entries.last(), request.leader_commit) else {
+            return;
+        };
+        // Clients may be waiting for entries that are not committed yet.
+        if last.log_id.index > committed.index {
+            return;
+        }
+        // Later entries are not throttled, or a learner could never catch up with fast producers.
+        if !self.is_member()
+            && last.log_id.index <= *self.backlog_end.get_or_init(|| committed.index)
+        {
+            let bytes =
+                request.entries.iter().map(|entry| types::entry_frame(entry).1.len() as u64);
+            self.segments.throttle.acquire(bytes.sum()).await;
+        }
+        let directory = self.config.directory.clone();
+        let space = task::spawn_blocking(move || fs::space(&directory)).await;
+        if matches!(space, Ok(Ok(space)) if is_short(space, self.log.unflushed_bytes() as u64))
+            && let Some(leader) = self.directory.get(types::vote_record(&request.vote).node_id)
+            && let Err(error) = Box::pin(self.delete_like(&leader.peer_address)).await
+        {
+            tracing::warn!(error, "could not make room for the entries that this node lacks");
+        }
+    }
+
+    /// Deletes the applied entries that the leader at `address` has expired.
+    async fn delete_like(self: &Arc<Self>, address: &str) -> Result<(), String> {
+        let leader = ask_status(address).await?;
+        // Another node may have its address by now.
+        if leader.role != "leader" || leader.group_id != self.log.identity().group_id {
+            return Ok(());
+        }
+        let end = leader.deleted_before.min(self.shared.applied().next_index());
+        RaftHandle { member: self.clone() }.delete_files_before(end, true).await
+    }
+}
+
+/// Returns whether a disk with these free and total bytes is too full for more than what is `in_transit`.
+fn is_short((free_bytes, disk_bytes): (u64, u64), in_transit: u64) -> bool {
+    free_bytes < FREE_BYTES_MIN.min(disk_bytes / 4) + in_transit
+}

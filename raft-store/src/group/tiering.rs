@@ -1,0 +1,165 @@
+//! Uploads segments to the object store and deletes them there. The broker decides when.
+
+use std::io;
+
+use bytes::Bytes;
+use raftmq_proto::raftmq::StoredObject;
+
+use super::RaftHandle;
+use crate::manifest::SegmentRecord;
+use crate::manifest::State;
+use crate::segments;
+use crate::segments::Sources;
+use crate::segments::object_store::NOT_NAMED;
+use crate::segments::object_store::OBJECT_BYTES;
+use crate::segments::object_store::Operation;
+
+impl RaftHandle {
+    /// Returns the most recent failure of the object store, or that `tier_to` does not name it.
+    pub fn tier_failure(&self) -> Option<String> {
+        match self.member.config.tier_to.is_none() && self.store().manifest().has_remote() {
+            true => Some(NOT_NAMED.to_owned()),
+            false => self.member.segments.objects.failure(|_| true),
+        }
+    }
+
+    /// Returns the most recent failure of an upload.
+    pub fn tier_write_failure(&self) -> Option<String> {
+        let is_upload = |it| matches!(it, Operation::Find | Operation::Write | Operation::Check);
+        self.member.segments.objects.failure(is_upload)
+    }
+
+    /// Returns the most recent failure of a read from the object store.
+    pub fn tier_read_failure(&self) -> Option<String> {
+        self.member.segments.objects.failure(|operation| operation == Operation::Read)
+    }
+
+    /// Copies `segment` into this group's folder of the object store, and reads it back. Returns the
+    /// objects, for [`raftmq_proto::raftmq::UpdateManifest`]. Every leader cuts the same objects, so a
+    /// repeated upload overwrites an interrupted one.
+    ///
+    /// # Errors
+    /// An entry is unavailable, or the store failed.
+    pub async fn upload(&self, segment: &SegmentRecord) -> io::Result<Vec<StoredObject>> {
+        self.check_mounted(segment.first_index.saturating_sub(1)).await?;
+        let objects = &self.member.segments.objects;
+        let (mut uploaded, mut unchecked) = (Vec::<StoredObject>::new(), None);
+        loop {
+            let first_index = uploaded.last().map_or(segment.first_index, |last| last.next_index);
+            let write = async {
+                if first_index == segment.next_index {
+                    return io::Result::Ok(None);
+                }
+                let (object, content) = self.cut_object(first_index, segment.next_index).await?;
+                objects.write(object, content.clone()).await?;
+                Ok(Some((object, content)))
+            };
+            let check = async {
+                let Some((object, content)) = unchecked else { return Ok(()) };
+                objects.check(object, content).await
+            };
+            // One object is read back while the next is written: a link carries both directions at once.
+            (unchecked, ()) = tokio::try_join!(write, check)?;
+            match &unchecked {
+                Some((object, _)) => uploaded.push(*object),
+                None => return Ok(uploaded),
+            }
+        }
+    }
+
+    /// Returns the object that begins with `first_index`, in a segment that ends before `end`.
+    async fn cut_object(&self, first_index: u64, end: u64) -> io::Result<(StoredObject, Bytes)> {
+        let (mut content, mut next_index) = (Vec::new(), first_index);
+        while next_index < end && content.len() < OBJECT_BYTES {
+            let budget = OBJECT_BYTES - content.len();
+            let obtained = self.member.segments.obtain(next_index..end, budget, Sources::All).await;
+            let mut frames = obtained.map_err(io::Error::other)?;
+            assert!(!frames.is_empty(), "the log ends within the sealed segment at {next_index}");
+            // A peer sends whole chunks, whatever the budget is.
+            let mut bytes = 0;
+            frames.retain(|(_, raw)| (bytes < budget, bytes += raw.len()).0);
+            next_index += frames.len() as u64;
+            content.extend(segments::concat(&frames));
+        }
+        let (group_id, bytes) = (self.broker_group_id(), content.len() as u64);
+        Ok((StoredObject { group_id, first_index, next_index, bytes }, content.into()))
+    }
+
+    /// Checks that the store has the last object of the segment with the entry at `index`, if this
+    /// group uploaded it. A directory that is not mounted fails: what is written or deleted there
+    /// does not reach the real store.
+    ///
+    /// Returns whether there was such an object to check.
+    async fn check_mounted(&self, index: u64) -> io::Result<bool> {
+        let last = self.look_up(move |store| {
+            let manifest = store.manifest();
+            let segment = manifest.segment(index).filter(|it| it.state() == State::Remote)?;
+            let last = *segment.objects.last()?;
+            let lost = manifest.next_lost(last.first_index);
+            lost.is_none_or(|it| it.start >= last.next_index).then_some(last)
+        });
+        let last = last.await.filter(|last| last.group_id == self.broker_group_id());
+        let Some(last) = last else { return Ok(false) };
+        let found = self.member.segments.objects.find(last).await;
+        // If the object is gone and no node has its entries, an operator can accept their loss.
+        found.inspect_err(|_| self.member.segments.request_repair(last.first_index))?;
+        Ok(true)
+    }
+
+    /// Checks that the store has the remote `segment`, whose file is about to be deleted. If an older object is visible and
+    /// this one is missing, it uploads the segment again.
+    pub(super) async fn check_uploaded(&self, segment: &SegmentRecord) -> io::Result<()> {
+        let last = *segment.objects.last().expect("a remote segment has objects");
+        let objects = &self.member.segments.objects;
+        let Err(error) = objects.find(last).await else { return Ok(()) };
+        if !self.check_mounted(segment.first_index.saturating_sub(1)).await? {
+            return Err(error);
+        }
+        self.upload(segment).await?;
+        objects.find(last).await
+    }
+
+    /// Deletes the objects of the `expired` segments. It leaves the objects of another group, which
+    /// may still be running.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub async fn delete_objects(&self, expired: &[SegmentRecord]) -> io::Result<()> {
+        self.check_mounted(self.look_up(|store| store.manifest().first_index()).await).await?;
+        for object in expired.iter().flat_map(|segment| &segment.objects) {
+            if object.group_id == self.broker_group_id() {
+                self.member.segments.objects.delete(*object).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes this group's objects that the manifest will never name, such as those of a segment that
+    /// expired during its upload. It lists all objects of the group.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub async fn delete_orphans(&self) -> io::Result<()> {
+        let objects = &self.member.segments.objects;
+        let mut listed = objects.list(self.broker_group_id()).await?;
+        let orphans = self.look_up(move |store| {
+            let (manifest, first_index) = (store.manifest(), store.manifest().first_index());
+            listed.retain(|listed| match manifest.segment(listed.first_index) {
+                // A segment that is local, or in another group's objects, is still to be uploaded.
+                Some(segment) => {
+                    let is_final =
+                        segment.objects.first().is_some_and(|it| it.group_id == listed.group_id);
+                    let is_named = |it: &StoredObject| StoredObject { bytes: 0, ..*it } == *listed;
+                    is_final && !segment.objects.iter().any(is_named)
+                }
+                None => listed.next_index <= first_index,
+            });
+            listed
+        });
+        for orphan in orphans.await {
+            tracing::info!(?orphan, "deleting an object that the manifest does not name");
+            objects.delete(orphan).await?;
+        }
+        Ok(())
+    }
+}

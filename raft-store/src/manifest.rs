@@ -1,0 +1,270 @@
+//! The segment manifest: the replicated record of where each part of the log is.
+//!
+//! ```text
+//!   | expired | remote | remote | lost | local | local | open segment
+//!             ^ first_index()                          ^ Applied::open_segment
+//! ```
+//!
+//! Applying an entry that seals a segment adds a row in the state local. Commands move a row to
+//! remote, lost or expired, and never back. The manifest also lists the ranges of entries whose loss
+//! an operator has accepted; a segment is in the state lost if one range covers all of it.
+//!
+//! Invariant: the rows are consecutive, and end where the open segment begins.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use prost::Message;
+use raftmq_proto::raftmq as wire;
+pub use raftmq_proto::raftmq::SegmentRecord;
+pub use raftmq_proto::raftmq::segment_record::State;
+
+use crate::state::Batch;
+use crate::state::StateStore;
+
+/// The key of a row is this prefix and the index after its last entry.
+const ROW: [u8; 2] = [0, 2];
+/// The key of a lost range is this prefix and the index after its last entry. The value is its
+/// first index.
+const LOST: [u8; 2] = [0, 3];
+/// The key of the index of the first entry that has not expired.
+const FIRST_INDEX: [u8; 2] = [0, 4];
+
+fn key(prefix: [u8; 2], next_index: u64) -> Vec<u8> {
+    [&prefix[..], &next_index.to_be_bytes()].concat()
+}
+
+fn number(bytes: &[u8]) -> u64 {
+    u64::from_be_bytes(*bytes.last_chunk().expect("a manifest key or value ends with an index"))
+}
+
+/// A read-only view of the manifest in a state store. Its methods can wait for the disk.
+#[derive(Clone, Copy)]
+pub struct Manifest<'a>(pub(crate) &'a StateStore);
+
+impl Manifest<'_> {
+    /// Calls `visit` with the segment that holds `index` and all later ones, until it returns `false`.
+    pub fn scan(self, index: u64, mut visit: impl FnMut(SegmentRecord) -> bool) {
+        let decode = |value: &[u8]| SegmentRecord::decode(value).expect("a manifest row decodes");
+        let from = key(ROW, index.saturating_add(1));
+        self.0.scan(&from, &key(ROW, u64::MAX), |_, value| visit(decode(value)));
+    }
+
+    /// Returns the first segment, from the one that holds `index` on, that is `wanted`.
+    pub fn find(
+        self,
+        index: u64,
+        wanted: impl Fn(&SegmentRecord) -> bool,
+    ) -> Option<SegmentRecord> {
+        let mut found = None;
+        self.scan(index, |segment| {
+            found = Some(segment).filter(&wanted);
+            found.is_none()
+        });
+        found
+    }
+
+    /// Returns the sealed segment that holds the entry at `index`.
+    pub fn segment(self, index: u64) -> Option<SegmentRecord> {
+        self.find(index, |_| true).filter(|segment| segment.first_index <= index)
+    }
+
+    /// Returns the entries of the segment that holds `index`. The open segment ends at `u64::MAX`.
+    pub(crate) fn range_of(self, index: u64) -> Range<u64> {
+        // This is read first. If a seal is applied in between, the row exists.
+        let open = self.0.applied().open_segment.first_index;
+        self.segment(index).map_or(open..u64::MAX, |it| it.first_index..it.next_index)
+    }
+
+    /// Returns the index of the first entry that has not expired.
+    pub fn first_index(self) -> u64 {
+        self.0.get(&FIRST_INDEX).map_or(0, |value| number(&value))
+    }
+
+    /// Returns the first index of the first local segment, searching from `index` on.
+    pub fn first_local(self, index: u64) -> u64 {
+        let open = self.0.applied().open_segment.first_index;
+        self.find(index, |it| it.state() == State::Local).map_or(open, |it| it.first_index)
+    }
+
+    /// Returns whether any messages are in the object store. Segments move there oldest first.
+    pub fn has_remote(self) -> bool {
+        let first = self.find(0, |it| matches!(it.state(), State::Local | State::Remote));
+        first.is_some_and(|segment| segment.state() == State::Remote)
+    }
+
+    /// Returns the accepted loss that includes the entry at `index`, or else the first later one.
+    pub fn next_lost(self, index: u64) -> Option<Range<u64>> {
+        let mut found = None;
+        self.0.scan(&key(LOST, index.saturating_add(1)), &key(LOST, u64::MAX), |key, value| {
+            found = Some(number(value)..number(key));
+            false
+        });
+        found
+    }
+}
+
+/// A change of the manifest, which a [`Batch`] carries until it is written.
+pub(crate) enum Change {
+    /// Adds or replaces a row.
+    Put(SegmentRecord),
+    Update(wire::UpdateManifest),
+    Lose(Range<u64>),
+}
+
+/// Turns the `changes` of one entry into writes. A later change sees the rows of an earlier one.
+pub(crate) fn write(manifest: Manifest<'_>, changes: Vec<Change>, batch: &mut Batch) {
+    let mut editor = Editor { manifest, rows: BTreeMap::new() };
+    for change in changes {
+        match change {
+            Change::Put(segment) => editor.put(segment),
+            Change::Update(update) => {
+                editor.upload(update.uploaded);
+                editor.expire(update.expire_before, update.forget_before, batch);
+            }
+            Change::Lose(range) => editor.lose(range, batch),
+        }
+    }
+    for (next_index, row) in editor.rows {
+        match row {
+            Some(segment) => batch.put(&key(ROW, next_index), &segment.encode_to_vec()),
+            None => batch.delete(&key(ROW, next_index)),
+        }
+    }
+}
+
+struct Editor<'a> {
+    manifest: Manifest<'a>,
+    /// The rows that this entry changes, by the index after their last entry. `None` deletes a row.
+    rows: BTreeMap<u64, Option<SegmentRecord>>,
+}
+
+impl Editor<'_> {
+    fn put(&mut self, segment: SegmentRecord) {
+        assert!(segment.first_index < segment.next_index, "the segment {segment:?} is empty");
+        self.rows.insert(segment.next_index, Some(segment));
+    }
+
+    /// Returns the segments that lie completely within `range`.
+    fn within(&self, range: Range<u64>) -> Vec<SegmentRecord> {
+        let mut rows = self.rows.clone();
+        self.manifest.scan(range.start, |segment| {
+            let continues = segment.next_index < range.end;
+            rows.entry(segment.next_index).or_insert(Some(segment));
+            continues
+        });
+        let rows = rows.into_values().flatten();
+        rows.filter(|it| range.start <= it.first_index && it.next_index <= range.end).collect()
+    }
+
+    fn upload(&mut self, objects: Vec<wire::StoredObject>) {
+        let (Some(first), Some(last)) = (objects.first(), objects.last()) else { return };
+        let range = first.first_index..last.next_index;
+        let Some(segment) = self.within(range.clone()).pop() else { return };
+        // The segment can have expired during the upload.
+        let is_needed = matches!(segment.state(), State::Local | State::Remote);
+        if is_needed && (segment.first_index..segment.next_index) == range {
+            self.put(SegmentRecord { state: State::Remote.into(), objects, ..segment });
+        }
+    }
+
+    fn expire(&mut self, expire_before: u64, forget_before: u64, batch: &mut Batch) {
+        let start = if forget_before == 0 { self.manifest.first_index() } else { 0 };
+        for segment in self.within(start..expire_before.max(forget_before)) {
+            if segment.state() != State::Expired {
+                if segment.next_index > expire_before {
+                    break;
+                }
+                batch.put(&FIRST_INDEX, &segment.next_index.to_be_bytes());
+            }
+            if segment.objects.is_empty() || segment.next_index <= forget_before {
+                let lost = self.manifest.next_lost(0);
+                if lost.is_some_and(|lost| lost.end <= segment.next_index) {
+                    batch.delete_range(&key(LOST, 0), &key(LOST, segment.next_index + 1));
+                }
+                self.rows.insert(segment.next_index, None);
+            } else if segment.state() != State::Expired {
+                self.put(SegmentRecord { state: State::Expired.into(), ..segment });
+            }
+        }
+    }
+
+    fn lose(&mut self, mut range: Range<u64>, batch: &mut Batch) {
+        // Ranges that overlap or touch are merged, so that a lookup finds the only candidate.
+        let mut from = range.start.saturating_sub(1);
+        while let Some(known) = self.manifest.next_lost(from).filter(|it| it.start <= range.end) {
+            batch.delete(&key(LOST, known.end));
+            (from, range) = (known.end, range.start.min(known.start)..range.end.max(known.end));
+        }
+        batch.put(&key(LOST, range.end), &range.start.to_be_bytes());
+        for segment in self.within(range).into_iter().filter(|it| it.state() != State::Expired) {
+            self.put(SegmentRecord { state: State::Lost.into(), ..segment });
+        }
+    }
+}
+
+#[cfg(not(feature = "simulation"))]
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commit_log::LogPosition;
+
+    /// Returns a store with four local segments of ten entries each.
+    fn open(directory: &tempfile::TempDir) -> StateStore {
+        let store = StateStore::open(directory.path()).unwrap();
+        for index in [9, 19, 29, 39] {
+            let mut batch = store.batch(0);
+            batch.open_segment = store.applied().open_segment;
+            batch.add_entry(index, 100, Some(index));
+            store.write(batch, LogPosition { term: 1, index }).unwrap();
+        }
+        store
+    }
+
+    fn change(store: &StateStore, edit: impl FnOnce(&mut Batch)) -> Vec<(u64, State)> {
+        let (mut batch, mut rows) = (store.batch(0), Vec::new());
+        batch.open_segment = store.applied().open_segment;
+        edit(&mut batch);
+        store.write(batch, LogPosition { term: 1, index: 40 }).unwrap();
+        store.manifest().scan(0, |segment| {
+            rows.push((segment.first_index, segment.state()));
+            true
+        });
+        rows
+    }
+
+    fn upload(first_index: u64, next_index: u64) -> wire::UpdateManifest {
+        let object = wire::StoredObject { group_id: 1, first_index, next_index, bytes: 100 };
+        wire::UpdateManifest { uploaded: vec![object], ..Default::default() }
+    }
+
+    #[test]
+    fn an_expired_segment_stays_listed_until_its_objects_are_deleted() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = open(&directory);
+        let rows = change(&store, |batch| {
+            batch.update_manifest(upload(0, 10));
+            batch.update_manifest(wire::UpdateManifest { expire_before: 25, ..Default::default() });
+            // The first upload is for an expired segment, and the second for half a segment.
+            batch.update_manifest(upload(10, 20));
+            batch.update_manifest(upload(20, 25));
+        });
+        assert_eq!(rows, [(0, State::Expired), (20, State::Local), (30, State::Local)]);
+        assert_eq!(store.manifest().first_index(), 20);
+        let forget = wire::UpdateManifest { forget_before: 40, ..Default::default() };
+        let rows = change(&store, |batch| batch.update_manifest(forget));
+        assert_eq!(rows, [(20, State::Local), (30, State::Local)]);
+    }
+
+    #[test]
+    fn adjacent_losses_merge_and_a_covered_segment_is_lost() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = open(&directory);
+        change(&store, |batch| batch.lose_entries(8..15));
+        let rows = change(&store, |batch| batch.lose_entries(15..21));
+        assert_eq!(rows[..3], [(0, State::Local), (10, State::Lost), (20, State::Local)]);
+        assert_eq!(store.manifest().next_lost(9), Some(8..21));
+        assert_eq!(store.manifest().next_lost(21), None);
+        assert_eq!(store.manifest().range_of(41), 40..u64::MAX);
+    }
+}

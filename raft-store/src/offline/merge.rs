@@ -1,0 +1,275 @@
+//! Merges several copies of a log into one, entry by entry.
+
+use std::collections::VecDeque;
+use std::io;
+use std::ops::Range;
+use std::path::Path;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use raftmq_env::fs;
+
+use crate::commit_log::DAMAGED;
+use crate::commit_log::LogPosition;
+use crate::commit_log::StagedSegment;
+use crate::commit_log::format;
+use crate::commit_log::format::Frame;
+use crate::commit_log::format::FrameKind;
+use crate::commit_log::format::SegmentHeader;
+use crate::commit_log::inspect;
+use crate::commit_log::segment;
+use crate::objects::Objects;
+use crate::segments::Frames;
+use crate::segments::Throttle;
+
+/// A file with consecutive frames, and the index of its first one.
+#[derive(Clone)]
+pub(super) enum Part {
+    Segment(u64, PathBuf),
+    Object(u64, Arc<Objects>, String),
+}
+
+impl Part {
+    fn first_index(&self) -> u64 {
+        let (Self::Segment(first_index, _) | Self::Object(first_index, ..)) = self;
+        *first_index
+    }
+
+    /// Returns its intact entries. A missing file has none.
+    async fn read(&self) -> io::Result<Frames> {
+        let read = match self {
+            // A node that found its newest segment corrupt has cut it short, and has kept the whole file.
+            Self::Segment(_, path) => segment::salvage(path).map(|mut frames| {
+                let next = frames.last().map_or(0, |(last, _)| last.index + 1);
+                let whole = segment::salvage(&path.with_extension(DAMAGED)).unwrap_or_default();
+                frames.extend(whole.into_iter().filter(|(frame, _)| frame.index >= next));
+                frames
+            }),
+            Self::Object(first_index, store, name) => {
+                store.read(name).await.map(|bytes| format::salvage(&bytes.into(), *first_index))
+            }
+        };
+        match read {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            read => {
+                Ok(read?.into_iter().filter(|(it, _)| it.kind != FrameKind::Placeholder).collect())
+            }
+        }
+    }
+}
+
+/// One copy of the log, which may have gaps.
+pub(super) struct Source {
+    parts: VecDeque<Part>,
+    /// The remaining entries of the part that was read last.
+    frames: VecDeque<(Frame, Bytes)>,
+    /// Whether all its entries are committed. The end of a node's log may never have been.
+    is_committed: bool,
+    /// Its last intact entry. [`Merge::new`] finds it.
+    last: Option<LogPosition>,
+}
+
+impl Source {
+    pub(super) fn committed(parts: VecDeque<Part>) -> Self {
+        Self { parts, frames: VecDeque::new(), is_committed: true, last: None }
+    }
+
+    /// Uses the segments in the log `directory`, except those of another node or group.
+    pub(super) fn of_directory(directory: &Path) -> io::Result<Self> {
+        let parts = inspect::own_files(directory)?
+            .into_iter()
+            .map(|(first, path)| Part::Segment(first, path));
+        Ok(Self { is_committed: false, ..Self::committed(parts.collect()) })
+    }
+
+    pub(super) fn first_index(&self) -> Option<u64> {
+        self.parts.front().map(Part::first_index)
+    }
+
+    /// Returns the position of its last intact entry.
+    async fn last(&self) -> io::Result<Option<LogPosition>> {
+        for part in self.parts.iter().rev() {
+            if let Some((last, _)) = part.read().await?.pop() {
+                return Ok(Some(LogPosition { term: last.term, index: last.index }));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns whether its next entry belongs to the log that ends in `end_term` and has a later entry of `next_term`. Two
+    /// logs with entries of one leader are the same up to the earlier of these (Raft thesis, section 3.5).
+    fn agrees_with(&self, next_term: u64, end_term: u64) -> bool {
+        self.is_committed
+            || self.last.is_some_and(|last| last.term == end_term)
+            || self.frames.binary_search_by_key(&next_term, |(frame, _)| frame.term).is_ok()
+    }
+
+    /// Drops the entries before `index`, and reads until it has a later one. Returns the bytes read.
+    async fn seek(&mut self, index: u64) -> io::Result<u64> {
+        let mut bytes = 0;
+        loop {
+            while self.frames.pop_front_if(|(frame, _)| frame.index < index).is_some() {}
+            if !self.frames.is_empty() {
+                return Ok(bytes);
+            }
+            let Some(part) = self.parts.pop_front() else { return Ok(bytes) };
+            if self.parts.front().is_none_or(|next| next.first_index() > index) {
+                self.frames = part.read().await?.into();
+                bytes += self.frames.iter().map(|(_, raw)| raw.len() as u64).sum::<u64>();
+            }
+        }
+    }
+}
+
+/// An iterator over the entries that any source has intact.
+///
+/// Sources disagree only where one has entries that were never committed. The most up-to-date log decides, as in an
+/// election (Raft thesis, section 3.6.1), and the others fill its gaps.
+pub(super) struct Merge {
+    /// The most up-to-date one comes first.
+    sources: Vec<Source>,
+    next_index: u64,
+    throttle: Throttle,
+    bytes_read: Arc<AtomicU64>,
+}
+
+impl Merge {
+    pub(super) async fn new(
+        mut sources: Vec<Source>,
+        next_index: u64,
+        throttle: Throttle,
+        bytes_read: Arc<AtomicU64>,
+    ) -> io::Result<Self> {
+        for source in &mut sources {
+            source.last = source.last().await?;
+        }
+        sources.sort_by_key(|source| std::cmp::Reverse(source.last));
+        Ok(Self { sources, next_index, throttle, bytes_read })
+    }
+
+    pub(super) async fn next(&mut self) -> io::Result<Option<(Frame, Bytes)>> {
+        loop {
+            for source in &mut self.sources {
+                let bytes = source.seek(self.next_index).await?;
+                if bytes > 0 {
+                    self.bytes_read.fetch_add(bytes, Ordering::Relaxed);
+                    self.throttle.acquire(bytes).await;
+                }
+            }
+            let deciding = self.sources.first().and_then(|it| it.last.zip(it.frames.front()));
+            let Some((end, (next, _))) = deciding else { return Ok(None) };
+            let heads = self.sources.iter().filter_map(|it| Some((it, it.frames.front()?)));
+            let index = heads.clone().map(|(_, (frame, _))| frame.index).fold(next.index, u64::min);
+            self.next_index = index + 1;
+            let mut candidates = heads.filter(|(_, (frame, _))| frame.index == index);
+            if let Some((_, entry)) = candidates.find(|(it, _)| it.agrees_with(next.term, end.term))
+            {
+                return Ok(Some(entry.clone()));
+            }
+        }
+    }
+}
+
+/// Writes merged entries as segment files. A missing entry in a segment that has others becomes a placeholder.
+pub(super) struct LogWriter {
+    directory: PathBuf,
+    group_id: u64,
+    is_dry_run: bool,
+    /// The file that is being written, and the entries of its segment.
+    open: Option<(StagedSegment, Range<u64>)>,
+}
+
+impl LogWriter {
+    pub(super) fn new(directory: PathBuf, group_id: u64, is_dry_run: bool) -> Self {
+        Self { directory, group_id, is_dry_run, open: None }
+    }
+
+    /// Appends `entry`, which belongs to the segment with these `entries`.
+    pub(super) fn append(&mut self, entry: (Frame, Bytes), entries: Range<u64>) -> io::Result<()> {
+        if self.is_dry_run {
+            return Ok(());
+        }
+        if let Some((file, last)) = self.open.take_if(|(_, open)| open.start != entries.start) {
+            file.fill(last.end.min(entries.start), last.end)?;
+            file.finish()?;
+        }
+        let header = SegmentHeader {
+            node_id: 0,
+            first_index: entries.start,
+            group_hash: 0,
+            group_id: self.group_id,
+        };
+        let (file, _) = match self.open.take() {
+            Some(open) => self.open.insert(open),
+            None => {
+                self.open.insert((StagedSegment::create(&self.directory, header)?, entries.clone()))
+            }
+        };
+        file.fill(entry.0.index, entries.end)?;
+        file.append(&[entry])
+    }
+
+    /// Finishes the last file, and deletes those whose first index is not `wanted`.
+    pub(super) fn finish(self, wanted: impl Fn(u64) -> bool) -> io::Result<()> {
+        self.open.map(|(file, _)| file.finish()).transpose()?;
+        let files = segment::files(&self.directory)?.into_iter();
+        files.filter(|(first, _)| !wanted(*first)).try_for_each(|(_, path)| fs::remove_file(path))
+    }
+}
+
+#[cfg(not(feature = "simulation"))]
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Merges logs that are given as the terms of their entries, and returns the terms of the result. A term of 0
+    /// stands for a corrupt or missing entry.
+    async fn merged(logs: &[&[u64]]) -> Vec<u64> {
+        let directory = tempfile::tempdir().unwrap();
+        let store = Arc::new(Objects::open(directory.path().to_str().unwrap()).unwrap());
+        let mut sources = Vec::new();
+        for (number, terms) in logs.iter().enumerate() {
+            let frames = terms.iter().zip(0..).map(|(term, index)| {
+                let mut frame =
+                    format::encode_frame(*term, index, FrameKind::Normal, b"entry").to_vec();
+                // The bit is in the length, so the next frame has to be searched for.
+                frame[8] ^= u8::from(*term == 0);
+                frame
+            });
+            store.write(&number.to_string(), &Vec::from_iter(frames).concat()).await.unwrap();
+            let parts = [Part::Object(0, store.clone(), number.to_string())].into();
+            sources.push(Source { is_committed: false, ..Source::committed(parts) });
+        }
+        let mut merge =
+            Merge::new(sources, 0, Throttle::new(Arc::default()), Arc::default()).await.unwrap();
+        let mut terms = Vec::new();
+        while let Some((frame, _)) = merge.next().await.unwrap() {
+            terms.resize(frame.index as usize, 0);
+            terms.push(frame.term);
+        }
+        terms
+    }
+
+    #[tokio::test]
+    async fn one_corrupt_entry_loses_one_entry() {
+        assert_eq!(merged(&[&[1, 0, 1, 1]]).await, [1, 0, 1, 1]);
+    }
+
+    #[tokio::test]
+    async fn corrupt_copies_complete_each_other() {
+        assert_eq!(merged(&[&[1, 0, 1, 2, 0], &[0, 1, 0, 2, 3]]).await, [1, 1, 1, 2, 3]);
+    }
+
+    #[tokio::test]
+    async fn an_entry_that_may_be_uncommitted_fills_no_gap() {
+        assert_eq!(merged(&[&[1, 1, 1], &[1, 0, 2]]).await, [1, 0, 2]);
+    }
+
+    #[tokio::test]
+    async fn the_uncommitted_end_of_a_stale_log_is_left_out() {
+        assert_eq!(merged(&[&[1, 1, 1, 1, 1, 1], &[1, 2, 0, 2]]).await, [1, 2, 0, 2]);
+    }
+}

@@ -1,0 +1,370 @@
+//! Obtains log entries from wherever they are: this node's disk, the object store or a peer.
+//!
+//! [`Segments::obtain`] is the only way to read an entry that the local files may lack. Consumers,
+//! Raft, repair, catch-up after a snapshot, tiered storage and backups all use it. It returns
+//! consecutive entries or an error, and never skips one. An entry whose loss was accepted comes as a
+//! placeholder, so callers that copy segments need no special case.
+
+pub(crate) mod object_store;
+mod peers;
+mod repair;
+mod throttle;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftmq_env::task;
+use raftmq_proto::raftmq as wire;
+
+use self::object_store::ObjectStore;
+pub(crate) use self::peers::Peers;
+use self::repair::Repairs;
+pub(crate) use self::repair::repair_forever;
+pub(crate) use self::repair::scrub_forever;
+pub(crate) use self::throttle::Throttle;
+use crate::commit_log::CommitLog;
+use crate::commit_log::LogPosition;
+use crate::commit_log::ReadError;
+use crate::commit_log::format;
+use crate::commit_log::format::FRAME_HEADER_BYTES;
+use crate::commit_log::format::Frame;
+use crate::commit_log::format::FrameKind;
+use crate::group::RaftConfig;
+use crate::manifest::State;
+use crate::state::StateStore;
+use crate::state_machine::Shared;
+
+/// The approximate size of one message of a bulk transfer.
+pub(crate) const CHUNK_BYTES: usize = 1 << 20;
+
+/// Consecutive entries, each decoded and as the bytes of its frame.
+pub(crate) type Frames = Vec<(Frame, Bytes)>;
+
+/// Whether [`Segments::obtain`] may ask other nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Sources {
+    All,
+    /// For a request from a peer, which must not be forwarded in a circle.
+    NoPeers,
+}
+
+/// Why an entry could not be obtained.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Unavailable {
+    /// Retention has deleted all entries before this index, in the whole group.
+    #[error("the entries before {before} have expired")]
+    Expired { before: u64 },
+    /// No source that responded has any of the entries up to `until` (exclusive).
+    #[error("{cause}")]
+    Missing {
+        until: u64,
+        /// Whether every source responded.
+        is_confirmed: bool,
+        cause: ReadError,
+    },
+    /// No source responded.
+    #[error("{0}")]
+    Unreachable(String),
+}
+
+impl Unavailable {
+    /// Returns the error for a reader of the entry at `index`. Only an expired entry is absent: a
+    /// consumer may pass over that one.
+    pub(crate) fn into_read_error(self, index: u64) -> ReadError {
+        match self {
+            Self::Expired { .. } => ReadError::Absent { index },
+            Self::Missing { cause: ReadError::Absent { .. }, .. } => {
+                ReadError::Remote(format!("no node that responds has log entry {index}"))
+            }
+            Self::Missing { cause, .. } => cause,
+            Self::Unreachable(text) => ReadError::Remote(text),
+        }
+    }
+}
+
+/// Where the manifest says that an entry is.
+enum Location {
+    Expired {
+        before: u64,
+    },
+    Lost {
+        until: u64,
+        segment_end: u64,
+    },
+    Remote(wire::StoredObject),
+    /// On the replicas' disks. So are entries that are not applied yet.
+    Local,
+}
+
+impl Location {
+    fn of(store: &StateStore, index: u64) -> Self {
+        let manifest = store.manifest();
+        let before = manifest.first_index();
+        if index < before {
+            return Self::Expired { before };
+        }
+        if let Some(lost) = manifest.next_lost(index).filter(|lost| lost.contains(&index)) {
+            let segment_end = manifest.range_of(index).end;
+            return Self::Lost { until: lost.end.min(segment_end), segment_end };
+        }
+        let remote = manifest.segment(index).filter(|segment| segment.state() == State::Remote);
+        let mut objects = remote.into_iter().flat_map(|segment| segment.objects);
+        objects.find(|object| index < object.next_index).map_or(Self::Local, Self::Remote)
+    }
+}
+
+/// The sources of one node's entries.
+pub(crate) struct Segments {
+    pub(crate) log: CommitLog,
+    pub(crate) peers: Peers,
+    pub(crate) objects: Arc<ObjectStore>,
+    pub(crate) throttle: Arc<Throttle>,
+    /// `None` while a starting node has no state store, and therefore no manifest.
+    shared: Option<Arc<Shared>>,
+    /// The directory for the file that a repair is writing.
+    staging: PathBuf,
+    repairs: Repairs,
+}
+
+impl Segments {
+    pub(crate) fn new(
+        config: &RaftConfig,
+        log: &CommitLog,
+        objects: &Arc<ObjectStore>,
+        shared: Option<&Arc<Shared>>,
+    ) -> Arc<Self> {
+        let throttle = objects.throttle.clone();
+        Arc::new(Self {
+            log: log.clone(),
+            peers: Peers::new(config, log.clone(), shared.cloned(), throttle.clone()),
+            objects: objects.clone(),
+            throttle,
+            shared: shared.cloned(),
+            staging: config.directory.join("repair"),
+            repairs: Repairs::default(),
+        })
+    }
+
+    /// Runs `read` with the state store, on a thread that may wait for the disk.
+    async fn with_store<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&StateStore) -> T + Send + 'static,
+    ) -> Option<T> {
+        let shared = self.shared.clone()?;
+        task::spawn_blocking(move || read(&shared.store)).await.ok()
+    }
+
+    pub(crate) fn applied_next(&self) -> u64 {
+        self.shared.as_ref().map_or(0, |shared| shared.applied().next_index())
+    }
+
+    /// Returns consecutive entries from the start of `range` on: about `bytes_max`, and at least
+    /// one unless the range is empty or starts after the end of the log. If the local copy is missing
+    /// or corrupt, it schedules a repair and does not wait for it.
+    pub(crate) async fn obtain(
+        &self,
+        range: Range<u64>,
+        bytes_max: usize,
+        sources: Sources,
+    ) -> Result<Frames, Unavailable> {
+        let (index, end) = (range.start, range.end.min(self.log.next_index()));
+        let local_error = match self.log.fetch_range(index, end, bytes_max).await {
+            Ok(frames) => return Ok(frames),
+            Err(error) => error,
+        };
+        let location = self.with_store(move |store| Location::of(store, index)).await;
+        let object = match location.unwrap_or(Location::Local) {
+            Location::Expired { before } => return Err(Unavailable::Expired { before }),
+            Location::Lost { until, segment_end } => {
+                let indexes = (index..end.min(until)).take(bytes_max / FRAME_HEADER_BYTES + 1);
+                return Ok(indexes
+                    .map(|it| Frame::placeholder(it, it + 1 == segment_end))
+                    .collect());
+            }
+            Location::Remote(object) => Some(object),
+            Location::Local => {
+                self.repairs.schedule(index);
+                self.objects.discovered(index)
+            }
+        };
+        let Some(object) = object else {
+            let until = local_gap_end(&self.log, index, &local_error).min(end);
+            return self.ask_peers(index..end, sources, until, local_error).await;
+        };
+        let read = self.objects.read(object, index, self.shared.clone()).await;
+        let (until, text) = match read {
+            Ok(frames) => return Ok(first_of(&frames, index..end, bytes_max)),
+            Err(object_store::ReadFailure::Missing { until, text }) => (until, text),
+            Err(object_store::ReadFailure::Unreachable(text)) => {
+                return Err(Unavailable::Unreachable(text));
+            }
+        };
+        // Peers keep their files until they have seen the objects.
+        let cause = ReadError::Remote(text);
+        let obtained = self.ask_peers(index..end, sources, until.min(end), cause).await;
+        if sources == Sources::All && obtained.is_err() {
+            self.repairs.schedule(index);
+        }
+        obtained
+    }
+
+    /// Asks one peer after the other. This node lacks the entries before `until`, because of `cause`.
+    async fn ask_peers(
+        &self,
+        range: Range<u64>,
+        sources: Sources,
+        mut until: u64,
+        cause: ReadError,
+    ) -> Result<Frames, Unavailable> {
+        let asks = sources == Sources::All && self.log.can_rejoin();
+        let peers = if asks { self.peers.all() } else { Vec::new() };
+        let mut silent = BTreeSet::from_iter(peers.iter().map(|(node_id, _)| *node_id));
+        let (peer_count, index) = (silent.len(), range.start);
+        let following = if asks { self.following(index).await } else { None };
+        let request = wire::ReadLogRequest {
+            first_index: index,
+            next_index: range.end,
+            following,
+            only_local: false,
+        };
+        for (node_id, address) in peers {
+            let chunk = self.peers.read(&address, request).await;
+            match chunk.and_then(|chunk| Ok((decode_chunk(&chunk, index)?, chunk))) {
+                Ok((frames, _)) if !frames.is_empty() => return Ok(frames),
+                Ok((_, chunk)) if chunk.expired => {
+                    return Err(Unavailable::Expired { before: chunk.first_index });
+                }
+                Ok((_, chunk)) => {
+                    until = until.min(chunk.first_index);
+                    silent.remove(&node_id);
+                }
+                Err(error) => {
+                    tracing::debug!(node_id, address, index, %error, "a peer supplied no entries")
+                }
+            }
+        }
+        if peer_count > 0 && silent.len() == peer_count {
+            let text = format!(
+                "log entry {index} cannot be read here ({cause}), and no other node responds"
+            );
+            return Err(Unavailable::Unreachable(text));
+        }
+        Err(Unavailable::Missing {
+            until: until.max(index + 1),
+            is_confirmed: silent.is_empty(),
+            cause,
+        })
+    }
+
+    /// Returns an entry of this log after the unapplied one at `index`. A peer that has the same entry
+    /// has the same log before it (Raft thesis, section 3.5), even if it does not know it as committed.
+    async fn following(&self, index: u64) -> Option<wire::LogId> {
+        if index < self.applied_next() {
+            return None;
+        }
+        let log = self.log.clone();
+        let read =
+            move || log.file_after(index).and_then(|it| log.position(it).ok()).or(log.last());
+        task::spawn_blocking(read).await.ok()?.map(wire::LogId::from)
+    }
+
+    /// Responds to a peer's request for entries. This node knows that those before `committed_next`
+    /// are committed.
+    pub(crate) async fn serve(
+        &self,
+        request: wire::ReadLogRequest,
+        committed_next: u64,
+    ) -> io::Result<wire::LogChunk> {
+        let (index, mut end) = (request.first_index, committed_next);
+        let is_elsewhere = move |store: &_| !matches!(Location::of(store, index), Location::Local);
+        if request.only_local && self.with_store(is_elsewhere).await == Some(true) {
+            return Ok(expired_chunk(index + 1));
+        }
+        if let Some(following) = request.following.map(LogPosition::from) {
+            let own =
+                self.log.fetch_range(following.index, following.index.saturating_add(1), 0).await;
+            if own.is_ok_and(|own| own.first().is_some_and(|(it, _)| it.term == following.term)) {
+                end = end.max(following.index + 1);
+            }
+        }
+        let range = request.first_index..request.next_index.min(end);
+        let mut frames = match self.obtain(range, CHUNK_BYTES, Sources::NoPeers).await {
+            Ok(frames) => frames,
+            Err(Unavailable::Expired { before }) => return Ok(expired_chunk(before)),
+            Err(Unavailable::Missing { until, .. }) => return Ok(empty_chunk(until)),
+            Err(Unavailable::Unreachable(text)) => return Err(io::Error::other(text)),
+        };
+        // A peer that has not applied the loss yet must not take a placeholder for the entry.
+        if let Some(lost) = frames.iter().position(|(it, _)| it.kind == FrameKind::Placeholder) {
+            let until = frames[lost].0.index + 1;
+            frames.truncate(lost);
+            if frames.is_empty() {
+                return Ok(empty_chunk(until));
+            }
+        }
+        Ok(match frames.is_empty() {
+            true => empty_chunk(request.next_index),
+            false => self.chunk_of(&frames).await,
+        })
+    }
+
+    /// Returns `frames` as a message, once the rate limit allows it.
+    pub(crate) async fn chunk_of(&self, frames: &[(Frame, Bytes)]) -> wire::LogChunk {
+        let first_index = frames.first().map_or(0, |(frame, _)| frame.index);
+        let frames = Bytes::from(concat(frames));
+        self.throttle.acquire(frames.len() as u64).await;
+        wire::LogChunk { frames, first_index, expired: false }
+    }
+}
+
+/// Returns the bytes of `frames`, back to back.
+pub(crate) fn concat(frames: &[(Frame, Bytes)]) -> Vec<u8> {
+    Vec::from_iter(frames.iter().map(|(_, raw)| &raw[..])).concat()
+}
+
+fn empty_chunk(first_index: u64) -> wire::LogChunk {
+    wire::LogChunk { first_index, ..Default::default() }
+}
+
+/// Returns the message that tells that the entries before `first_index` have expired.
+pub(crate) fn expired_chunk(first_index: u64) -> wire::LogChunk {
+    wire::LogChunk { expired: true, ..empty_chunk(first_index) }
+}
+
+/// Checks the frames in a response to a request for the entries from `index` on.
+fn decode_chunk(chunk: &wire::LogChunk, index: u64) -> io::Result<Frames> {
+    let frames = format::decode_frames(chunk.frames.clone()).map_err(io::Error::other)?;
+    match frames.iter().zip(index..).all(|((frame, _), expected)| frame.index == expected) {
+        true => Ok(frames),
+        false => Err(io::Error::other(format!("the entries are not consecutive from {index} on"))),
+    }
+}
+
+/// Returns the next index that the local files may have, after `error` at `index`.
+fn local_gap_end(log: &CommitLog, index: u64, error: &ReadError) -> u64 {
+    use format::FrameError::{Foreign, Missing, Unreadable};
+    match error {
+        ReadError::Absent { .. }
+        | ReadError::Corrupt { error: Missing { .. }, .. }
+        | ReadError::Corrupt { error: Foreign | Unreadable, offset: 0, .. } => {
+            log.file_after(index).unwrap_or(u64::MAX)
+        }
+        _ => index + 1,
+    }
+}
+
+/// Returns the consecutive frames from the start of `range` on, up to about `bytes_max`.
+fn first_of(frames: &[(Frame, Bytes)], range: Range<u64>, bytes_max: usize) -> Frames {
+    let rest = &frames[frames.partition_point(|(frame, _)| frame.index < range.start)..];
+    let mut bytes = 0;
+    let wanted = rest.iter().zip(range).take_while(|((frame, raw), index)| {
+        let has_room = bytes == 0 || bytes < bytes_max;
+        bytes += raw.len();
+        has_room && frame.index == *index
+    });
+    wanted.map(|(frame, _)| frame.clone()).collect()
+}

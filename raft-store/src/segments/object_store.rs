@@ -1,0 +1,495 @@
+//! The object store of tiered storage, and a cache of the objects that were read from it.
+//!
+//! An object holds consecutive frames of one segment. All readers of an object share one request.
+//! When a reader moves from one object to the next, the following objects are prefetched.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use lru::LruCache;
+use raftmq_env::sync::Mutex;
+use raftmq_env::task;
+use raftmq_env::time::Instant;
+use raftmq_proto::raftmq::StoredObject;
+use tokio::sync::Semaphore;
+
+use super::Frames;
+use super::Throttle;
+use crate::commit_log::format;
+use crate::commit_log::format::FrameKind;
+use crate::manifest::Manifest;
+use crate::objects::Objects;
+use crate::objects::name_of;
+use crate::state_machine::Shared;
+
+/// An object ends with the entry that makes it this large. Reading one message fetches a whole object.
+pub(crate) const OBJECT_BYTES: usize = 4 << 20;
+/// The number of objects that are prefetched.
+const AHEAD_MAX: usize = 8;
+/// The number of concurrent requests to the store. Each has a thread that may block.
+const REQUESTS_MAX: usize = 16;
+/// The timeout of a check whether an object exists.
+const FIND_TIMEOUT: Duration = Duration::from_secs(5);
+/// A failed read of an object is retried this long after it began.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// How long a failure is reported if the operation is not retried.
+const FAILURE_KEPT: Duration = Duration::from_secs(600);
+pub(crate) const NOT_NAMED: &str =
+    "old messages lie in an object store, and tier_to does not name it";
+
+/// The intact frames of an object, for all who wait for them.
+type Fetch = futures::future::Shared<BoxFuture<'static, Result<Arc<Frames>, ReadFailure>>>;
+
+/// Why an entry could not be read from its object.
+#[derive(Clone, Debug)]
+pub(crate) enum ReadFailure {
+    /// The object does not exist, or the entries before `until` are corrupt in it.
+    Missing { until: u64, text: String },
+    /// The store returned an error, or did not respond.
+    Unreachable(String),
+}
+
+/// A kind of request. A store that can be read may still be full, or reject this user's writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Operation {
+    Read,
+    Write,
+    /// Reading back what was written.
+    Check,
+    Find,
+    Delete,
+}
+
+impl Operation {
+    fn participle(self) -> &'static str {
+        match self {
+            Self::Read => "read",
+            Self::Write => "written",
+            Self::Check => "checked",
+            Self::Find => "found",
+            Self::Delete => "deleted",
+        }
+    }
+}
+
+/// The object store, and what was fetched from it.
+pub(crate) struct ObjectStore {
+    /// `None` if the configuration names no store.
+    objects: Option<Arc<Objects>>,
+    pub(super) throttle: Arc<Throttle>,
+    cache_bytes_max: u64,
+    /// By group id and first index.
+    cache: Mutex<LruCache<(u64, u64), Cached>>,
+    /// Objects that a listing found, by the index after their last entry. A node whose state store is
+    /// older than its files needs them before its manifest names them.
+    discovered: Mutex<BTreeMap<u64, StoredObject>>,
+    requests: Arc<Semaphore>,
+    /// When and how the last request of each kind failed, if it did.
+    failures: Mutex<BTreeMap<Operation, (Instant, String)>>,
+}
+
+/// An object that is in memory, or on its way.
+struct Cached {
+    object: StoredObject,
+    begun: Instant,
+    /// Whether a reader has asked for it. Otherwise it was only prefetched.
+    is_read: bool,
+    frames: Fetch,
+}
+
+impl Cached {
+    fn is_usable(&self) -> bool {
+        let count = (self.object.next_index - self.object.first_index) as usize;
+        let is_whole =
+            |read: &Result<Arc<Frames>, _>| read.as_ref().is_ok_and(|it| it.len() == count);
+        self.frames.peek().is_none_or(is_whole) || self.begun.elapsed() < RETRY_AFTER
+    }
+}
+
+impl ObjectStore {
+    /// Uses the store at `place`; see [`Objects::open`]. It sends no request.
+    pub(crate) fn new(
+        place: Option<&str>,
+        cache_bytes_max: u64,
+        throttle: Throttle,
+    ) -> io::Result<Self> {
+        Ok(Self {
+            objects: place.map(Objects::open).transpose()?.map(Arc::new),
+            throttle: Arc::new(throttle),
+            cache_bytes_max,
+            cache: Mutex::new(LruCache::unbounded()),
+            discovered: Mutex::default(),
+            requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            failures: Mutex::default(),
+        })
+    }
+
+    /// Returns the bytes of the cached objects, including those on their way.
+    pub(crate) fn cached_bytes(&self) -> u64 {
+        self.cache.lock().iter().map(|(_, cached)| cached.object.bytes).sum()
+    }
+
+    /// Returns the most recent failure of these operations.
+    pub(crate) fn failure(&self, is_meant: impl Fn(Operation) -> bool) -> Option<String> {
+        let failures = self.failures.lock();
+        let meant = failures.iter().filter(|(operation, _)| is_meant(**operation));
+        let recent = meant.map(|(_, it)| it).filter(|(at, _)| at.elapsed() < FAILURE_KEPT);
+        recent.max_by_key(|(at, _)| *at).map(|(_, text)| text.clone())
+    }
+
+    /// Returns the intact frames of `object`, which include the one at `index`. The manifest in
+    /// `shared` tells what to prefetch.
+    pub(super) async fn read(
+        self: &Arc<Self>,
+        object: StoredObject,
+        index: u64,
+        shared: Option<Arc<Shared>>,
+    ) -> Result<Arc<Frames>, ReadFailure> {
+        let (fetch, is_sequential) = self.fetch(object, true);
+        if let Some(shared) = shared.filter(|_| is_sequential) {
+            let ahead =
+                task::spawn_blocking(move || objects_after(shared.store.manifest(), object));
+            self.prefetch(ahead.await.unwrap_or_default());
+        }
+        let frames = fetch.await?;
+        let next = frames.get(frames.partition_point(|(frame, _)| frame.index < index));
+        match next.map_or(object.next_index, |(frame, _)| frame.index) {
+            until if until == index => Ok(frames),
+            until => {
+                let text = format!(
+                    "log entry {index} is corrupt in {} in {}",
+                    name_of(&object),
+                    self.place()
+                );
+                Err(ReadFailure::Missing { until, text })
+            }
+        }
+    }
+
+    /// Objects that nobody has read yet may fill half of the cache. Otherwise readers in different
+    /// places would evict what the others are about to read.
+    fn prefetch(self: &Arc<Self>, objects: Vec<StoredObject>) {
+        for object in objects {
+            let unread = |cached: &Cached| if cached.is_read { 0 } else { cached.object.bytes };
+            let unread: u64 = self.cache.lock().iter().map(|(_, cached)| unread(cached)).sum();
+            if unread + object.bytes > self.cache_bytes_max / 2 {
+                return;
+            }
+            drop(self.fetch(object, false));
+        }
+    }
+
+    /// Starts to read `object` unless it is cached. Also returns whether a reader has just come to it
+    /// from the previous object.
+    fn fetch(self: &Arc<Self>, object: StoredObject, is_read: bool) -> (Fetch, bool) {
+        let (mut cache, key) = (self.cache.lock(), (object.group_id, object.first_index));
+        let (frames, is_first) =
+            match cache.get_mut(&key).filter(|it| it.object == object && it.is_usable()) {
+                Some(known) => {
+                    let is_first = is_read && !known.is_read;
+                    known.is_read |= is_read;
+                    (known.frames.clone(), is_first)
+                }
+                None => {
+                    let frames = self.clone().download(object).boxed().shared();
+                    // The request continues even if no reader waits for it.
+                    task::spawn(frames.clone());
+                    cache.put(
+                        key,
+                        Cached { object, begun: Instant::now(), is_read, frames: frames.clone() },
+                    );
+                    let mut sum: u64 = cache.iter().map(|(_, cached)| cached.object.bytes).sum();
+                    while sum > self.cache_bytes_max && cache.len() > 1 {
+                        sum -= cache.pop_lru().map_or(sum, |(_, oldest)| oldest.object.bytes);
+                    }
+                    (frames, is_read)
+                }
+            };
+        let precedes = |it: &Cached| it.is_read && it.object.next_index == object.first_index;
+        (frames, is_first && cache.iter().any(|(_, cached)| precedes(cached)))
+    }
+
+    async fn download(self: Arc<Self>, object: StoredObject) -> Result<Arc<Frames>, ReadFailure> {
+        let name = name_of(&object);
+        let read = move |objects: Arc<Objects>| async move {
+            // Only an operator can bring an object back, and needs its name for that.
+            let named = |error: io::Error| io::Error::new(error.kind(), format!("{name}: {error}"));
+            let bytes = objects.read(&name).await.map_err(named)?;
+            Ok((bytes.len() as u64, format::salvage(&bytes.into(), object.first_index)))
+        };
+        let (bytes, mut frames) =
+            self.request(Operation::Read, read).await.map_err(|error| match error.kind() {
+                io::ErrorKind::NotFound => {
+                    ReadFailure::Missing { until: object.next_index, text: error.to_string() }
+                }
+                _ => ReadFailure::Unreachable(error.to_string()),
+            })?;
+        frames.retain(|(it, _)| it.kind != FrameKind::Placeholder && it.index < object.next_index);
+        metrics::counter!("raftmq_tier_read_bytes_total").increment(bytes);
+        self.throttle.acquire(bytes).await;
+        Ok(Arc::new(frames))
+    }
+
+    /// Writes `content` as `object`. [`Self::check`] comes next.
+    pub(crate) async fn write(
+        &self,
+        object: StoredObject,
+        content: bytes::Bytes,
+    ) -> io::Result<()> {
+        self.throttle.acquire(object.bytes).await;
+        let write = move |objects: Arc<Objects>| async move {
+            objects.write(&name_of(&object), &content).await
+        };
+        self.request(Operation::Write, write).await
+    }
+
+    /// Reads `object` back, because it will be the only copy.
+    pub(crate) async fn check(
+        &self,
+        object: StoredObject,
+        content: bytes::Bytes,
+    ) -> io::Result<()> {
+        let name = name_of(&object);
+        let check = move |objects: Arc<Objects>| async move {
+            match objects.read(&name).await? == content {
+                true => Ok(()),
+                false => Err(io::Error::other(format!("{name} is not as it was written"))),
+            }
+        };
+        self.request(Operation::Check, check).await?;
+        metrics::counter!("raftmq_tier_written_bytes_total").increment(object.bytes);
+        Ok(())
+    }
+
+    /// Deletes `object`, if it exists.
+    pub(crate) async fn delete(&self, object: StoredObject) -> io::Result<()> {
+        let delete =
+            move |objects: Arc<Objects>| async move { objects.delete(&name_of(&object)).await };
+        self.request(Operation::Delete, delete).await
+    }
+
+    /// Checks that this node sees `object` in its full length.
+    pub(crate) async fn find(&self, object: StoredObject) -> io::Result<()> {
+        let (name, bytes) = (name_of(&object), object.bytes);
+        let find = move |objects: Arc<Objects>| async move {
+            match objects.has(&name, bytes).await? {
+                true => Ok(()),
+                false => Err(io::Error::other(format!(
+                    "this node does not see {name} with {bytes} bytes: mount the place, or bring the object back \
+                     (docs/tiered-storage.md)"
+                ))),
+            }
+        };
+        let found = tokio::time::timeout(FIND_TIMEOUT, self.request(Operation::Find, find)).await;
+        found.unwrap_or_else(|_| self.record(Operation::Find, Err(io::Error::other(self.slow()))))
+    }
+
+    /// Lists the objects of a group; their sizes are unknown. A failure is not reported as trouble,
+    /// because messages come and go without the permission to list objects.
+    pub(crate) async fn list(&self, group_id: u64) -> io::Result<Vec<StoredObject>> {
+        let Some(objects) = self.objects.clone() else { return Ok(Vec::new()) };
+        let listed = objects.clone();
+        self.run(&objects, async move { listed.list(group_id).await }).await
+    }
+
+    /// Makes the objects of a group from `index` on available without a manifest. Returns the first
+    /// index from there on that none of them holds.
+    pub(crate) async fn discover(&self, group_id: u64, mut index: u64) -> io::Result<u64> {
+        for object in self.list(group_id).await? {
+            if (object.first_index..object.next_index).contains(&index) {
+                index = object.next_index;
+                self.discovered
+                    .lock()
+                    .insert(index, StoredObject { bytes: OBJECT_BYTES as u64, ..object });
+            }
+        }
+        Ok(index)
+    }
+
+    /// Returns the discovered object that holds the entry at `index`.
+    pub(super) fn discovered(&self, index: u64) -> Option<StoredObject> {
+        let object = *self.discovered.lock().range(index + 1..).next()?.1;
+        (object.first_index <= index).then_some(object)
+    }
+
+    /// Runs `work` against the store, and records whether it succeeded.
+    async fn request<T, F>(
+        &self,
+        operation: Operation,
+        work: impl FnOnce(Arc<Objects>) -> F,
+    ) -> io::Result<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = io::Result<T>> + Send + 'static,
+    {
+        let result = match self.objects.clone() {
+            Some(objects) => self.run(&objects, work(objects.clone())).await.map_err(|error| {
+                let (place, done) = (self.place(), operation.participle());
+                let text =
+                    format!("old messages lie in {place}, and could not be {done} there: {error}");
+                io::Error::new(error.kind(), text)
+            }),
+            None => Err(io::Error::other(NOT_NAMED)),
+        };
+        self.record(operation, result)
+    }
+
+    fn record<T>(&self, operation: Operation, result: io::Result<T>) -> io::Result<T> {
+        let mut failures = self.failures.lock();
+        match &result {
+            Ok(_) => drop(failures.remove(&operation)),
+            Err(error) => {
+                failures.insert(operation, (Instant::now(), error.to_string()));
+                metrics::counter!("raftmq_tier_failures_total", "operation" => operation.participle()).increment(1);
+            }
+        }
+        result
+    }
+
+    /// Forgets the failed reads, after an operator has accepted their loss.
+    pub(crate) fn forget_read_failure(&self) {
+        self.failures.lock().remove(&Operation::Read);
+    }
+
+    /// Runs `work` on a thread that serves no clients: as long as there is progress, and as one of a limited number.
+    async fn run<T: Send + 'static>(
+        &self,
+        objects: &Objects,
+        work: impl Future<Output = io::Result<T>> + Send + 'static,
+    ) -> io::Result<T> {
+        let requests = self.requests.clone();
+        let running = async move {
+            let permit = requests.acquire_owned().await.map_err(io::Error::other)?;
+            let work = async move {
+                // Until the thread is free, and not only until nobody waits for it.
+                let _permit = permit;
+                work.await
+            };
+            task::spawn_transfer(work).await.map_err(io::Error::other)?
+        };
+        objects.while_moving(running).await?
+    }
+
+    pub(crate) fn slow(&self) -> String {
+        format!("old messages lie in {}, which takes long to answer", self.place())
+    }
+
+    fn place(&self) -> &str {
+        self.objects.as_ref().map_or("an object store", |objects| objects.place())
+    }
+}
+
+/// Returns the objects to prefetch for a reader of `object`.
+fn objects_after(manifest: Manifest<'_>, object: StoredObject) -> Vec<StoredObject> {
+    let mut ahead = Vec::new();
+    manifest.scan(object.next_index, |segment| {
+        let continues = !segment.objects.is_empty();
+        ahead.extend(segment.objects.into_iter().filter(|it| it.first_index >= object.next_index));
+        continues && ahead.len() < AHEAD_MAX
+    });
+    ahead.truncate(AHEAD_MAX);
+    ahead
+}
+
+#[cfg(not(feature = "simulation"))]
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commit_log::LogPosition;
+    use crate::manifest::Change;
+    use crate::manifest::SegmentRecord;
+
+    const OBJECTS: u64 = 20;
+
+    fn open(place: &std::path::Path, cache_bytes_max: u64) -> Arc<ObjectStore> {
+        let throttle = Throttle::new(Arc::default());
+        Arc::new(ObjectStore::new(place.to_str(), cache_bytes_max, throttle).unwrap())
+    }
+
+    /// Returns the object that holds the entry at `index`. Each one has two entries.
+    fn object(index: u64) -> StoredObject {
+        let first_index = index / 2 * 2;
+        StoredObject {
+            group_id: 1,
+            first_index,
+            next_index: first_index + 2,
+            bytes: OBJECT_BYTES as u64,
+        }
+    }
+
+    fn content(first_index: u64) -> Vec<u8> {
+        let frame = |index| format::encode_frame(1, index, FrameKind::Normal, b"entry");
+        [&frame(first_index)[..], &frame(first_index + 1)[..]].concat()
+    }
+
+    #[tokio::test]
+    async fn a_sequential_reader_finds_the_next_objects_prefetched_up_to_a_limit() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = open(&directory.path().join("objects"), 12 * OBJECT_BYTES as u64);
+        let shared = Arc::new(Shared::open(&directory.path().join("state")).unwrap());
+        let objects = Vec::from_iter((0..OBJECTS).map(|number| object(number * 2)));
+        for object in &objects {
+            store.write(*object, content(object.first_index).into()).await.unwrap();
+        }
+        let mut batch = shared.store.batch(0);
+        let segment = SegmentRecord { next_index: OBJECTS * 2, objects, ..Default::default() };
+        batch.manifest_changes.push(Change::Put(segment));
+        shared.store.write(batch, LogPosition { term: 1, index: 100 }).unwrap();
+
+        let read =
+            async |index| store.read(object(index), index, Some(shared.clone())).await.unwrap();
+        let count = || store.cache.lock().len();
+        read(10).await;
+        assert_eq!(count(), 1, "no reader is sequential yet");
+        assert_eq!(read(13).await.len(), 2);
+        assert_eq!(count(), 2 + 6, "half of the limit is prefetched");
+        read(30).await;
+        read(32).await;
+        assert_eq!(count(), 8 + 2, "another reader evicts nothing that the first one needs");
+        for index in 0..OBJECTS * 2 {
+            read(index).await;
+        }
+        assert_eq!(count(), 12);
+    }
+
+    #[tokio::test]
+    async fn a_corrupt_entry_does_not_hide_the_rest_of_its_object() {
+        let directory = tempfile::tempdir().unwrap();
+        let (store, mut bytes) = (open(directory.path(), 0), content(0));
+        bytes[9] ^= 1;
+        store.write(object(0), bytes.into()).await.unwrap();
+        let read = async |index| store.read(object(index), index, None).await;
+        assert!(matches!(read(0).await, Err(ReadFailure::Missing { until: 1, .. })));
+        assert_eq!(read(1).await.unwrap()[0].0.index, 1);
+        let Err(ReadFailure::Missing { until: 4, text }) = read(2).await else {
+            panic!("it exists")
+        };
+        assert!(text.contains(&name_of(&object(2))), "{text}");
+    }
+
+    /// Otherwise messages would wait for the store on a full disk, and sends would be rejected.
+    #[tokio::test]
+    async fn a_successful_read_does_not_hide_a_failed_write() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = open(directory.path(), 0);
+        let full = |_| async { Err::<(), _>(io::Error::other("full")) };
+        let error = store.request(Operation::Write, full).await.unwrap_err();
+        store.request(Operation::Read, |_| async { Ok(()) }).await.unwrap();
+        assert_eq!(store.failure(|it| it == Operation::Write), Some(error.to_string()));
+        store.request(Operation::Write, |_| async { Ok(()) }).await.unwrap();
+        assert_eq!(store.failure(|_| true), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_store_that_does_not_respond_counts_as_failed() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = open(directory.path(), 0);
+        let _all = store.requests.acquire_many(REQUESTS_MAX as u32).await.unwrap();
+        let error = store.find(object(0)).await.unwrap_err();
+        assert_eq!(store.failure(|it| it == Operation::Find), Some(error.to_string()));
+    }
+}

@@ -1,0 +1,140 @@
+//! The other nodes of the group, as sources of entries and snapshot files.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use raftmq_env::fs;
+use raftmq_env::sync::Mutex;
+use raftmq_proto::raftmq as wire;
+use tonic::Status;
+
+use super::Throttle;
+use crate::commit_log::CommitLog;
+use crate::group::RaftConfig;
+use crate::group::has_room_for;
+use crate::network;
+use crate::network::Addressee;
+use crate::network::PEER_MESSAGE_BYTES_MAX;
+use crate::network::RaftClient;
+use crate::state_machine::Shared;
+use crate::types::NodeId;
+
+/// The timeout for the next chunk from a peer, in addition to the time that the rate limit takes.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How far this node is with a snapshot or with the segments that it lacks.
+#[derive(Debug, Default)]
+pub(crate) struct Progress {
+    /// The bytes that have arrived.
+    pub(crate) bytes: AtomicU64,
+    /// The approximate total. 0 while the node fetches nothing.
+    pub(crate) total_bytes: AtomicU64,
+}
+
+impl Progress {
+    pub(crate) fn begin(&self, total_bytes: u64) {
+        self.bytes.store(0, Ordering::Relaxed);
+        self.total_bytes.store(total_bytes, Ordering::Relaxed);
+    }
+}
+
+/// The other nodes, as far as this one knows them. It works before Raft has started.
+pub(crate) struct Peers {
+    log: CommitLog,
+    node_id: NodeId,
+    configured: Vec<(NodeId, String)>,
+    directory: PathBuf,
+    shared: Option<Arc<Shared>>,
+    throttle: Arc<Throttle>,
+    /// Connections by group id and address.
+    clients: Mutex<BTreeMap<(u64, String), RaftClient>>,
+    /// The address that supplied the last entries. It is asked first, so a dead node delays one read.
+    preferred: Mutex<String>,
+    pub(crate) progress: Progress,
+}
+
+impl Peers {
+    pub(super) fn new(
+        config: &RaftConfig,
+        log: CommitLog,
+        shared: Option<Arc<Shared>>,
+        throttle: Arc<Throttle>,
+    ) -> Self {
+        let (node_id, configured) = (config.node_id, config.members.clone());
+        let (directory, (clients, preferred, progress)) =
+            (config.directory.clone(), Default::default());
+        Self { log, node_id, configured, directory, shared, throttle, clients, preferred, progress }
+    }
+
+    /// Returns the id and the addresses of each other member. A node can have moved, so it has both
+    /// its recorded and its configured address. Without a state store, the founders are the members.
+    pub(crate) fn all(&self) -> Vec<(NodeId, String)> {
+        let recorded = self.shared.as_ref().and_then(|shared| shared.store.membership().ok());
+        let recorded = recorded.unwrap_or_default();
+        let membership = recorded.membership();
+        let mut peers =
+            Vec::from_iter(membership.nodes().map(|(id, it)| (*id, it.peer_address.clone())));
+        let is_member =
+            |id: &NodeId| membership.nodes().next().is_none() || membership.get_node(id).is_some();
+        peers.extend(self.configured.iter().filter(|(id, _)| is_member(id)).cloned());
+        peers.retain(|(id, _)| *id != self.node_id);
+        let preferred = self.preferred.lock().clone();
+        peers.sort_by_cached_key(|peer| (peer.1 != preferred, peer.clone()));
+        peers.dedup();
+        peers
+    }
+
+    /// Returns a client for whichever node of this group is at `address`.
+    pub(crate) fn client(&self, address: &str) -> RaftClient {
+        let group_id = self.log.identity().group_id;
+        let connect = || network::client(Addressee::any_of(group_id), address);
+        self.clients.lock().entry((group_id, address.to_owned())).or_insert_with(connect).clone()
+    }
+
+    /// Waits for the response of another node, or for its next chunk. A node whose disk hangs sends
+    /// none, and another one may have the same data.
+    pub(crate) async fn response<T>(
+        &self,
+        next: impl Future<Output = Result<T, Status>>,
+    ) -> io::Result<T> {
+        let timeout = CHUNK_TIMEOUT + self.throttle.duration_of(PEER_MESSAGE_BYTES_MAX as u64);
+        match tokio::time::timeout(timeout, next).await {
+            Ok(response) => response.map_err(io::Error::other),
+            Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "the node does not respond")),
+        }
+    }
+
+    /// Requests entries from the node at `address`.
+    pub(crate) async fn read(
+        &self,
+        address: &str,
+        request: wire::ReadLogRequest,
+    ) -> io::Result<wire::LogChunk> {
+        // Another node is asked first next time, even if the caller gives up before the response.
+        let others = self.all().into_iter().map(|(_, other)| other);
+        *self.preferred.lock() = others.rev().find(|other| other != address).unwrap_or_default();
+        let chunk = self.response(self.client(address).read_log(request)).await?.into_inner();
+        if !chunk.frames.is_empty() {
+            address.clone_into(&mut self.preferred.lock());
+        }
+        Ok(chunk)
+    }
+
+    /// Counts fetched bytes before they are written.
+    ///
+    /// # Errors
+    /// The disk is nearly full. Fetched data must leave room for votes and new entries.
+    pub(crate) fn reserve(&self, bytes: usize) -> io::Result<()> {
+        if !has_room_for(bytes as u64, fs::space(&self.directory)?) {
+            return Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is nearly full"));
+        }
+        self.progress.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        metrics::counter!("raftmq_fetched_bytes_total").increment(bytes as u64);
+        Ok(())
+    }
+}

@@ -1,0 +1,390 @@
+//! Makes this node's files match the manifest, and looks for corruption before a reader finds it.
+//!
+//! One task replaces each file that is missing, incomplete or corrupt with what
+//! [`Segments::obtain`] returns. It does not matter why: a disk fault, a deleted file, or the gap
+//! that the installation of a snapshot leaves. An entry that no source has becomes a placeholder,
+//! and the task retries it until it appears or an operator accepts the loss.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use raftmq_env::fs;
+use raftmq_env::sync::Mutex;
+use raftmq_env::task;
+use raftmq_env::time::Instant;
+use tokio::sync::Notify;
+
+use super::CHUNK_BYTES;
+use super::Frames;
+use super::Location;
+use super::Segments;
+use super::Sources;
+use super::Unavailable;
+use super::first_of;
+use crate::commit_log::ReadError;
+use crate::commit_log::StagedSegment;
+use crate::commit_log::format::Frame;
+use crate::commit_log::format::FrameError;
+use crate::commit_log::format::FrameKind;
+use crate::files::remove_if_there;
+use crate::manifest::State;
+
+/// The backoff after a failed repair starts here, and doubles up to the maximum.
+const BACKOFF_MIN: Duration = Duration::from_millis(500);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
+/// Readers schedule no more repairs than this. They find the remaining entries again later.
+const SCHEDULED_MAX: usize = 1024;
+/// The bounds of the pause between two reads of a scrub. The log can grow a hundredfold while one
+/// segment is read.
+const SCRUB_PAUSE_MIN: Duration = Duration::from_millis(100);
+const SCRUB_PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// The work of the repair task.
+#[derive(Default)]
+pub(super) struct Repairs {
+    /// By the index of an entry that could not be read.
+    pending: Mutex<BTreeMap<u64, Repair>>,
+    /// How often a comparison of the files with the manifest was requested, and how many of these
+    /// requests have been served.
+    surveys_requested: AtomicU64,
+    surveys_done: AtomicU64,
+    wake: Notify,
+}
+
+#[derive(Clone, Default)]
+struct Repair {
+    /// The last failed attempt, and the backoff after it.
+    failed: Option<(Instant, Duration)>,
+    /// Why the last attempt did not finish. Empty if it did.
+    error: String,
+    /// What the last finished attempt could not obtain.
+    missing: Vec<Missing>,
+}
+
+/// Entries that no source supplied.
+#[derive(Clone, Debug)]
+struct Missing {
+    entries: Range<u64>,
+    /// Whether every source responded.
+    is_confirmed: bool,
+}
+
+impl Repair {
+    fn may_succeed(&self) -> bool {
+        let is_young = self.failed.is_none_or(|(_, backoff)| backoff < BACKOFF_MAX);
+        self.missing.is_empty() || is_young && self.missing.iter().any(|it| !it.is_confirmed)
+    }
+}
+
+impl Repairs {
+    pub(super) fn schedule(&self, index: u64) {
+        let mut pending = self.pending.lock();
+        let is_known = pending.range(..=index).next_back().is_some_and(|(first, repair)| {
+            *first == index || repair.missing.last().is_some_and(|it| index < it.entries.end)
+        });
+        if !is_known && pending.len() < SCHEDULED_MAX {
+            pending.insert(index, Repair::default());
+            self.wake.notify_one();
+        }
+    }
+
+    /// Returns the first repair that is due.
+    fn next(&self) -> Option<(u64, Repair)> {
+        let is_due =
+            |repair: &Repair| repair.failed.is_none_or(|(at, backoff)| at.elapsed() >= backoff);
+        let pending = self.pending.lock();
+        pending.iter().find(|(_, repair)| is_due(repair)).map(|(index, it)| (*index, it.clone()))
+    }
+}
+
+impl Segments {
+    /// Makes the repair task compare all files with the manifest, and retry every repair now.
+    pub(crate) fn request_survey(&self) {
+        self.repairs.surveys_requested.fetch_add(1, Ordering::AcqRel);
+        self.repairs.wake.notify_one();
+    }
+
+    /// Returns whether this node may still get entries that its disk should hold. Entries that no
+    /// responding peer has count only for about a minute, so that a dead node can be replaced.
+    pub(crate) fn is_fetching(&self) -> bool {
+        let Repairs { surveys_requested, surveys_done, pending, .. } = &self.repairs;
+        surveys_done.load(Ordering::Acquire) < surveys_requested.load(Ordering::Acquire)
+            || pending.lock().values().any(Repair::may_succeed)
+    }
+
+    /// Returns whether this node's files hold every local segment, as far as it knows.
+    pub(crate) fn is_complete(&self) -> bool {
+        !self.is_fetching() && self.repairs.pending.lock().is_empty()
+    }
+
+    /// Returns the entries that, at the last attempt, no member and no object had.
+    pub(crate) fn unavailable(&self) -> Vec<Range<u64>> {
+        let pending = self.repairs.pending.lock();
+        let missing = pending.values().flat_map(|repair| &repair.missing);
+        missing.filter(|it| it.is_confirmed).map(|it| it.entries.clone()).collect()
+    }
+
+    /// Returns the index after the last entry that no responding source had.
+    pub(crate) fn missing_end(&self) -> u64 {
+        let pending = self.repairs.pending.lock();
+        pending.values().filter_map(|it| Some(it.missing.last()?.entries.end)).max().unwrap_or(0)
+    }
+
+    /// Makes the repair task find out whether any source has the entry at `index`.
+    pub(crate) fn request_repair(&self, index: u64) {
+        self.repairs.schedule(index);
+    }
+
+    /// Describes the repairs that have failed, for operators.
+    pub(crate) fn trouble(&self) -> Option<String> {
+        let unavailable = self.unavailable();
+        if let Some(first) = unavailable.first() {
+            let count: u64 = unavailable.iter().map(|it| it.end - it.start).sum();
+            return Some(format!(
+                "{count} log entries, the first at index {}, are damaged or missing on every node and \
+                 in the object store: see `raftmq cluster losses`",
+                first.start
+            ));
+        }
+        let pending = self.repairs.pending.lock();
+        let (index, repair) = pending.iter().find(|(_, repair)| repair.failed.is_some())?;
+        let error =
+            if repair.error.is_empty() { "no node that responds has it" } else { &repair.error };
+        Some(format!(
+            "log entry {index} is damaged or missing here, and is not repaired yet: {error}"
+        ))
+    }
+
+    /// Schedules a repair for each local segment that the files do not cover.
+    async fn survey(&self) {
+        let log = self.log.clone();
+        let gaps = self.with_store(move |store| {
+            let (applied, mut wanted) = (store.applied(), Vec::new());
+            let open = applied.open_segment;
+            store.manifest().scan(0, |it| {
+                if it.state() == State::Local {
+                    wanted.push((it.first_index..it.next_index, it.bytes));
+                }
+                true
+            });
+            wanted.push((open.first_index..applied.next_index(), open.bytes));
+            let gap = |(entries, bytes)| Some((log.first_gap(entries)?, bytes));
+            Vec::from_iter(wanted.into_iter().filter_map(gap))
+        });
+        let gaps: Vec<(u64, u64)> = gaps.await.unwrap_or_default();
+        self.peers.progress.begin(gaps.iter().map(|(_, bytes)| bytes).sum());
+        let mut pending = self.repairs.pending.lock();
+        pending.values_mut().for_each(|repair| repair.failed = None);
+        for (index, _) in gaps {
+            pending.entry(index).or_default();
+        }
+    }
+
+    /// Makes one attempt at the file or object that should hold the entry at `index`. Returns the
+    /// entries that the attempt covered, and those among them that no source had.
+    async fn repair(&self, index: u64) -> io::Result<(Range<u64>, Vec<Missing>)> {
+        let locate =
+            move |store: &_| (Location::of(store, index), store.manifest().range_of(index));
+        let located = self.with_store(locate).await;
+        let (location, segment) =
+            located.ok_or_else(|| io::Error::other("the node is stopping"))?;
+        match location {
+            Location::Expired { before } => return Ok((0..before, Vec::new())),
+            Location::Remote(object) => {
+                let entries = object.first_index..object.next_index;
+                let (_, missing) = self.copy(entries.clone(), &Vec::new(), None).await?;
+                return Ok((entries, missing));
+            }
+            Location::Lost { .. } | Location::Local => (),
+        }
+        // The reader may have raced with a truncation or with an earlier repair.
+        let log = self.log.clone();
+        let error = match task::spawn_blocking(move || log.read_file(index, index + 1, 0)).await? {
+            Err(error) if index < self.log.next_index() => error,
+            _ => return Ok((index..index + 1, Vec::new())),
+        };
+        let file = self.log.prepare_replacement(index).await?;
+        let entries = file.start.max(segment.start)..file.end.min(segment.end);
+        // Only committed entries are the same on all nodes. Raft obtains the others meanwhile.
+        if !entries.contains(&index) || entries.end > self.applied_next() {
+            return Err(io::Error::other("its file has entries that are not applied yet"));
+        }
+        let missing = self.replace(entries.clone(), segment.end).await;
+        // What is left there takes room that new entries may need.
+        let staging = self.staging.clone();
+        task::spawn_blocking(move || remove_if_there(&staging)).await??;
+        let is_corrupt = matches!(error, ReadError::Corrupt { error, .. } if !matches!(error, FrameError::Missing { .. }));
+        if is_corrupt && missing.as_ref().is_ok_and(Vec::is_empty) {
+            metrics::counter!("raftmq_log_damaged_segments_total").increment(1);
+            metrics::counter!("raftmq_log_repaired_segments_total").increment(1);
+        }
+        Ok((entries, missing?))
+    }
+
+    /// Writes a new file with `entries`, and puts it into the log if it has more than the old one.
+    async fn replace(&self, entries: Range<u64>, segment_end: u64) -> io::Result<Vec<Missing>> {
+        let (log, staging, first_index) = (self.log.clone(), self.staging.clone(), entries.start);
+        let (own, staged) = task::spawn_blocking(move || {
+            fs::create_dir_all(&staging)?;
+            io::Result::Ok((log.salvage(first_index), Arc::new(log.stage(&staging, first_index)?)))
+        })
+        .await??;
+        let (count, missing) =
+            self.copy(entries.clone(), &own, Some((&staged, segment_end))).await?;
+        if missing.is_empty() || count > own.len() {
+            let staged = Arc::into_inner(staged).expect("the writes have finished");
+            let finish =
+                move || staged.fill(entries.end, segment_end).and_then(|()| staged.finish());
+            self.log.insert(task::spawn_blocking(finish).await??).await?;
+        }
+        Ok(missing)
+    }
+
+    /// Obtains `entries`, and appends them to the `target` file, whose segment ends before the given index.
+    /// Returns the number of available entries, and the others. `salvaged` holds intact frames that
+    /// ordinary reads cannot reach, because a corrupt header precedes them.
+    async fn copy(
+        &self,
+        entries: Range<u64>,
+        salvaged: &Frames,
+        target: Option<(&Arc<StagedSegment>, u64)>,
+    ) -> io::Result<(usize, Vec<Missing>)> {
+        let (mut next, mut count, mut missing) = (entries.start, 0, Vec::<Missing>::new());
+        while next < entries.end {
+            let frames = match self.obtain(next..entries.end, CHUNK_BYTES, Sources::All).await {
+                Ok(frames) if frames.is_empty() => {
+                    return Err(io::Error::other("the log was truncated"));
+                }
+                Ok(frames) => frames,
+                Err(Unavailable::Missing { until, is_confirmed, .. }) => {
+                    let later = salvaged.partition_point(|(it, _): &(Frame, _)| it.index < next);
+                    let until = salvaged.get(later).map_or(until, |(it, _)| it.index.min(until));
+                    match missing.last_mut() {
+                        _ if until == next => (),
+                        Some(last)
+                            if (last.entries.end, last.is_confirmed) == (next, is_confirmed) =>
+                        {
+                            last.entries.end = until;
+                        }
+                        _ => missing.push(Missing { entries: next..until, is_confirmed }),
+                    }
+                    next = until;
+                    first_of(salvaged, next..entries.end, CHUNK_BYTES)
+                }
+                // If the entries have expired, this node's manifest says so at a later attempt.
+                Err(error) => return Err(io::Error::other(error)),
+            };
+            next += frames.len() as u64;
+            count += frames.iter().filter(|(it, _)| it.kind != FrameKind::Placeholder).count();
+            if let Some((staged, segment_end)) = target.filter(|_| !frames.is_empty()) {
+                self.peers.reserve(frames.iter().map(|(_, raw)| raw.len()).sum())?;
+                let staged = staged.clone();
+                let append = move || {
+                    staged.fill(frames[0].0.index, segment_end)?;
+                    staged.append(&frames)
+                };
+                task::spawn_blocking(append).await??;
+            }
+        }
+        Ok((count, missing))
+    }
+}
+
+/// Runs the repairs of a node, one at a time, oldest entry first.
+pub(crate) async fn repair_forever(segments: Arc<Segments>) {
+    let repairs = &segments.repairs;
+    loop {
+        let requested = repairs.surveys_requested.load(Ordering::Acquire);
+        if repairs.surveys_done.load(Ordering::Acquire) < requested {
+            segments.survey().await;
+            repairs.surveys_done.store(requested, Ordering::Release);
+        }
+        let Some((index, last)) = repairs.next() else {
+            segments.peers.progress.begin(0);
+            let is_idle = repairs.pending.lock().is_empty();
+            let wait = if is_idle { Duration::MAX } else { BACKOFF_MIN };
+            let _ = tokio::time::timeout(wait, repairs.wake.notified()).await;
+            continue;
+        };
+        let outcome = Box::pin(segments.repair(index)).await;
+        let backoff = last.failed.map_or(BACKOFF_MIN, |(_, backoff)| BACKOFF_MAX.min(backoff * 2));
+        let failed = Some((Instant::now(), backoff));
+        let mut pending = repairs.pending.lock();
+        match outcome {
+            Ok((entries, missing)) => {
+                pending.retain(|scheduled, _| !entries.contains(scheduled));
+                let Some(first) = missing.first().map(|it| it.entries.start) else {
+                    tracing::info!(?entries, "the log has these entries now");
+                    continue;
+                };
+                tracing::error!(?missing, "no source has these log entries");
+                if last.missing.is_empty() {
+                    metrics::counter!("raftmq_log_damaged_segments_total").increment(1);
+                }
+                pending.insert(first, Repair { failed, error: String::new(), missing });
+            }
+            Err(error) => {
+                tracing::warn!(index, %error, "could not repair the log yet");
+                pending.insert(index, Repair { failed, error: error.to_string(), ..last });
+            }
+        }
+    }
+}
+
+/// Reads all closed files once per `interval`, and schedules a repair for each corrupt one.
+pub(crate) async fn scrub_forever(segments: Arc<Segments>, interval: Duration) {
+    // The start is random, so that a node that restarts often still reads everything in time.
+    let mut next = rand::random_range(0..=segments.log.next_index());
+    loop {
+        let pause = scrub_pause(interval, segments.log.disk_bytes());
+        let Some(file) = segments.log.closed_segments().into_iter().find(|it| it.start >= next)
+        else {
+            next = 0;
+            tokio::time::sleep(pause).await;
+            continue;
+        };
+        next = file.start;
+        while next < file.end {
+            let (log, end) = (segments.log.clone(), file.end);
+            let read = task::spawn_blocking(move || log.read_file(next, end, CHUNK_BYTES)).await;
+            next = match read {
+                Ok(Ok(frames)) => next + frames.len() as u64,
+                _ => match segments.with_store(move |store| Location::of(store, next)).await {
+                    Some(Location::Lost { until, .. }) => until,
+                    Some(Location::Local) => {
+                        segments.repairs.schedule(next);
+                        end
+                    }
+                    _ => end,
+                },
+            };
+            tokio::time::sleep(pause).await;
+        }
+        metrics::gauge!("raftmq_log_scrubbed_index").set(next as f64);
+    }
+}
+
+/// Returns the pause after each chunk, so that reading `bytes` takes about `interval`.
+fn scrub_pause(interval: Duration, bytes: u64) -> Duration {
+    let steps = (bytes / CHUNK_BYTES as u64).max(1);
+    interval.div_f64(steps as f64).clamp(SCRUB_PAUSE_MIN, SCRUB_PAUSE_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_segment_of_a_log_does_not_take_a_week() {
+        const MIB: u32 = 1 << 20;
+        let week = Duration::from_secs(7 * 86_400);
+        let time = |mib: u32| scrub_pause(week, u64::from(mib) * u64::from(MIB)) * mib;
+        assert!(time(64) < week / 100, "{:?}", time(64));
+        assert!(time(MIB) > week / 2 && time(MIB) < week * 2, "{:?}", time(MIB));
+    }
+}
