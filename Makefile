@@ -23,8 +23,8 @@ compat: ## Test the official RocketMQ clients; installs Java, Go, Node.js and Py
 extended: ## Run slow tests: SHARD=name, or no SHARD to list the shards
 	@scripts/extended.sh $(SHARD)
 
-sim: ## Run the deterministic simulation: SEEDS=1..200
-	@simulation/run.sh seeds $(or $(SEEDS),1..200)
+sim: ## Run the deterministic simulation: SEEDS=1..200, optionally with PLAN=swarm
+	@simulation/run.sh seeds $(or $(SEEDS),1..200) $(PLAN)
 
 chaos: ## Run one failure drill: DRILL=kill-leader SEED=1, or no DRILL to list the drills
 	@chaos-tests/run.sh $(if $(DRILL),drill $(DRILL) --seed $(or $(SEED),1),list)

@@ -3,7 +3,7 @@
 #
 #   run.sh quick         part of `make test`: a determinism check and a few seeds, unoptimized
 #   run.sh plans         ten seeds of each directed plan, the seeds in seeds.txt, and 60 more
-#   run.sh seeds SEEDS   such as 1..200
+#   run.sh seeds SEEDS   such as 1..200, optionally followed by the name of a plan
 #   run.sh selftest      only in the copy with injected bugs (chaos-tests/planted-bugs.sh)
 
 # shellcheck source=scripts/common.sh
@@ -33,11 +33,11 @@ plans)
     ;;
 seeds)
     build_optimized
-    "${sim[@]}" run --seeds "$2"
+    "${sim[@]}" run --seeds "$2" ${3:+--plan "$3"}
     ;;
 selftest)
     build_optimized
     "${sim[@]}" selftest
     ;;
-*) fail "usage: simulation/run.sh quick | plans | seeds SEEDS | selftest" ;;
+*) fail "usage: simulation/run.sh quick | plans | seeds SEEDS [PLAN] | selftest" ;;
 esac

@@ -4,24 +4,33 @@
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use prost::Message;
+use raftmq_broker::Applier;
+use raftmq_broker::FlushMode;
 use raftmq_broker::command;
 use raftmq_broker::command::Command;
 use raftmq_env::Disk;
 use raftmq_env::Process;
 use raftmq_env::trace;
+use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2;
 use raftmq_raft_store::Reply;
 use raftmq_raft_store::apply::Apply;
 use raftmq_raft_store::commit_log::LogPosition;
+use raftmq_raft_store::offline::Recover;
 use raftmq_raft_store::state::Batch;
 use raftmq_raft_store::state::StateStore;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::log_file;
+use crate::plan::Fault;
+use crate::plan::Feature;
+use crate::plan::Plan;
 
 /// What is known of the group's log and state, whoever told it.
 #[derive(Default)]
@@ -36,6 +45,18 @@ struct Known {
     committed: BTreeMap<u64, Committed>,
     /// By message id: index of the entry that first carried it.
     stored: BTreeMap<String, u64>,
+    /// By index: the ids of the messages whose records the entry holds.
+    records: BTreeMap<u64, Vec<String>>,
+    /// The number of disks that must have a committed entry.
+    quorum: usize,
+    /// The minimum age of a message that retention deletes. 0 if it also deletes by size.
+    retention_ms: u64,
+    /// The highest index before which retention has deleted messages.
+    trimmed_before: u64,
+    /// The node whose state is made wrong on purpose, and whether that has happened.
+    diverging: Option<(u64, bool)>,
+    /// The last index that such a node has applied.
+    diverged_until: u64,
     /// By term.
     leaders: BTreeMap<u64, u64>,
     /// The latest time in the log, milliseconds since 1970.
@@ -55,6 +76,67 @@ struct Committed {
     term: u64,
     body: u64,
     state: u64,
+    time_ms: u64,
+}
+
+impl Known {
+    /// Records an entry that is applied for the first time.
+    fn add(&mut self, index: u64, entry: Committed, body: &Bytes) {
+        self.committed.insert(index, entry);
+        self.time_ms = self.time_ms.max(entry.time_ms);
+        let mut ids = Vec::new();
+        for command in command::decode_entry(body).map_or_else(|_| Vec::new(), |(_, it)| it) {
+            match command {
+                Command::Send(send) => {
+                    for message in send.messages {
+                        let id = String::from_utf8_lossy(&message.message_id).into_owned();
+                        self.stored.entry(id.clone()).or_insert(index);
+                        ids.push(id);
+                    }
+                }
+                Command::Carry(carry) => {
+                    let records = carry
+                        .records
+                        .into_iter()
+                        .filter_map(|it| wire::Message::decode(it.record).ok());
+                    ids.extend(records.map(|it| it.message_id));
+                }
+                Command::Trim(wire::Trim { before_log_index, .. })
+                | Command::TrimQueues(wire::TrimQueues { before_log_index, .. }) => {
+                    self.check_age(before_log_index, entry.time_ms);
+                }
+                _ => (),
+            }
+        }
+        self.records.extend((!ids.is_empty()).then_some((index, ids)));
+    }
+
+    /// Checks that at `now_ms` the entries before `index` are old enough to be deleted.
+    fn check_age(&mut self, index: u64, now_ms: u64) {
+        self.trimmed_before = self.trimmed_before.max(index);
+        let Some((last, entry)) = self.committed.range(..index).next_back() else { return };
+        let age_ms = now_ms.saturating_sub(entry.time_ms);
+        if age_ms < self.retention_ms {
+            trace::violation(format_args!(
+                "retention deletes entry {last} after {age_ms} ms, and must keep it for {} ms",
+                self.retention_ms
+            ));
+        }
+    }
+
+    /// Forgets the entries from `index` on.
+    fn truncate(&mut self, index: u64) {
+        self.committed.split_off(&index);
+        self.records.split_off(&index);
+        self.stored.retain(|_, stored| *stored < index);
+    }
+}
+
+impl Committed {
+    fn new(position: LogPosition, body: &Bytes, state: u64) -> Self {
+        let time_ms = command::entry_time_ms(body).unwrap_or(0);
+        Self { term: position.term, body: xxh3_64(body), state, time_ms }
+    }
 }
 
 #[derive(Clone, Copy, Default)]
@@ -73,11 +155,77 @@ const DISORDER_MAX: u64 = 40;
 /// move all segments.
 const TAKEN_OVER: &str = "incoming/COMPLETE";
 
+/// A key in no table of the broker.
+const WRONG_KEY: &[u8] = &[200];
+
 impl Checks {
-    /// For a group on `disks`; with `flushed`, what is acknowledged must be on a majority of them.
-    pub fn new(disks: Vec<Disk>, flushed: bool) -> Arc<Self> {
-        let known = Known { disks, flushed, ..Known::default() };
+    /// Creates the checks for a group that runs `plan` on `disks`.
+    pub fn new(disks: Vec<Disk>, plan: &Plan) -> Arc<Self> {
+        let deletes_by_size = plan.retention_bytes > 0 && !plan.has(Feature::Tiering);
+        let retention_ms = match plan.retention.as_millis() as u64 {
+            _ if deletes_by_size => 0,
+            0 => u64::MAX,
+            // Two clocks differ by at most 4 s.
+            ms if plan.faults.contains(&Fault::Clock) => ms - 4000,
+            ms => ms,
+        };
+        let (quorum, flushed) = (plan.node_count as usize / 2 + 1, plan.flush == FlushMode::Sync);
+        let known = Known { disks, quorum, retention_ms, flushed, ..Known::default() };
         Arc::new(Self { known: Mutex::new(known) })
+    }
+
+    /// Sets the number of disks that must have a committed entry.
+    pub fn set_quorum(&self, quorum: usize) {
+        self.known.lock().quorum = quorum;
+    }
+
+    /// Returns a state machine for an offline recovery. What it applies becomes the committed log.
+    pub fn watch_recovery(self: &Arc<Self>) -> Box<dyn Recover> {
+        let machine = Applier::for_recovery();
+        Box::new(WatchedRecovery { checks: self.clone(), machine, has_skipped: false })
+    }
+
+    /// Forgets the old group, after a recovery has made a new one of its entries.
+    pub fn begin_group(&self) {
+        let mut known = self.known.lock();
+        known.leaders.clear();
+        known.quorum = 1;
+    }
+
+    /// Returns the ids of the messages whose records are in `entries`, by index.
+    pub fn records_in(&self, entries: Range<u64>) -> BTreeMap<u64, Vec<String>> {
+        let known = self.known.lock();
+        known.records.range(entries).map(|(index, ids)| (*index, ids.clone())).collect()
+    }
+
+    /// Returns the last committed entry that `disk` has intact.
+    pub fn last_committed_on(&self, disk: &Disk) -> u64 {
+        let known = self.known.lock();
+        let is_committed = |(index, term): &(u64, u64)| {
+            !log_file::was_flipped(*index)
+                && known.committed.get(index).is_some_and(|it| it.term == *term)
+        };
+        log_file::entries(disk).into_iter().rfind(is_committed).map_or(0, |(index, _)| index)
+    }
+
+    /// Returns the highest index before which retention has ever deleted messages.
+    pub fn trimmed_before(&self) -> u64 {
+        self.known.lock().trimmed_before
+    }
+
+    /// Makes the next entry that this node applies write a wrong row, or ends that fault.
+    pub fn diverge(&self, node_id: Option<u64>) {
+        self.known.lock().diverging = node_id.map(|node_id| (node_id, false));
+    }
+
+    /// Returns whether that row has been written.
+    pub fn has_diverged(&self) -> bool {
+        self.known.lock().diverging.is_some_and(|(_, has_happened)| has_happened)
+    }
+
+    /// Returns the last index at which some node may have had a wrong state.
+    pub fn diverged_until(&self) -> u64 {
+        self.known.lock().diverged_until
     }
 
     /// Lets `machine` be watched as it applies.
@@ -122,18 +270,24 @@ impl Checks {
 
     fn applied(&self, process: &Process, position: LogPosition, body: &Bytes, state: u64) {
         let mut known = self.known.lock();
-        let entry = Committed { term: position.term, body: xxh3_64(body), state };
-        let index = position.index;
+        let (entry, index) = (Committed::new(position, body, state), position.index);
         trace::note(format_args!(
             "{process:?} applies {index} of term {} state {state:x}",
             position.term
         ));
+        let is_wrong = known.diverging == Some((process.node_id(), true));
+        if is_wrong {
+            known.diverged_until = known.diverged_until.max(index);
+        }
+        // A state hash of 0 is unknown.
+        let entry = Committed { state: if is_wrong { 0 } else { state }, ..entry };
         // What no disk held when the power went may be replaced, by all.
         if !known.flushed && known.committed.get(&index).is_some_and(|it| it.term < entry.term) {
             known.committed.split_off(&index);
         }
         if let Some(before) = known.committed.get(&index) {
-            if *before != entry {
+            let state = if before.state == 0 || is_wrong { before.state } else { state };
+            if *before != (Committed { state, ..entry }) {
                 trace::violation(format_args!(
                     "node {} applies {entry:x?} at index {index}, where {before:x?} was applied",
                     process.node_id()
@@ -143,24 +297,13 @@ impl Checks {
         }
         let holds = |disk: &&Disk| log_file::holds(disk, position.term, index);
         let holding = known.disks.iter().filter(holds).count();
-        if known.flushed && holding <= known.disks.len() / 2 {
+        if known.flushed && holding < known.quorum {
             trace::violation(format_args!(
-                "entry {index} of term {} counts as committed and is on {holding} of {} disks",
-                position.term,
-                known.disks.len()
+                "entry {index} of term {} counts as committed and is on {holding} disks instead of {}",
+                position.term, known.quorum
             ));
         }
-        known.committed.insert(index, entry);
-        let Ok((time_ms, commands)) = command::decode_entry(body) else { return };
-        known.time_ms = known.time_ms.max(time_ms);
-        for command in commands {
-            if let Command::Send(send) = command {
-                for message in send.messages {
-                    let id = String::from_utf8_lossy(&message.message_id).into_owned();
-                    known.stored.entry(id).or_insert(index);
-                }
-            }
-        }
+        known.add(index, entry, body);
     }
 
     /// What a node says of itself.
@@ -188,7 +331,10 @@ impl Checks {
             applied: status.applied_index,
             disorder: seen.disorder,
         };
-        if now.term < seen.term || now.committed < seen.committed || now.applied < seen.applied {
+        // A rebuild applies the entries after a peer's snapshot again.
+        let is_rebuilding = status.trouble.contains("rebuilding its state");
+        let goes_back = now.committed < seen.committed || now.applied < seen.applied;
+        if now.term < seen.term || goes_back && !is_rebuilding {
             trace::violation(format_args!(
                 "node {node_id} goes back: term {} to {}, committed {} to {}, applied {} to {}",
                 seen.term, now.term, seen.committed, now.committed, seen.applied, now.applied
@@ -214,9 +360,10 @@ impl Checks {
     }
 
     /// At the end: the logs of all disks agree with each other up to what is applied.
-    pub fn logs_match(&self) {
+    pub fn logs_match(&self, node_ids: impl Iterator<Item = u64>) {
         let known = self.known.lock();
-        for (number, disk) in known.disks.iter().enumerate() {
+        for number in node_ids {
+            let disk = &known.disks[number as usize - 1];
             for (index, term) in log_file::entries(disk) {
                 if let Some(entry) = known.committed.get(&index)
                     && (entry.term > term || entry.term < term && known.flushed)
@@ -244,9 +391,15 @@ impl Apply for Watched {
         position: LogPosition,
         body: &Bytes,
         store: &StateStore,
-        batch: Batch,
+        mut batch: Batch,
         write: &mut dyn FnMut(Batch),
     ) -> Reply {
+        if let Some((node_id, has_happened @ false)) = &mut self.checks.known.lock().diverging
+            && *node_id == self.process.node_id()
+        {
+            batch.put(WRONG_KEY, b"");
+            *has_happened = true;
+        }
         let mut state = 0;
         let reply = self.machine.apply(position, body, store, batch, &mut |batch: Batch| {
             state = batch.state_hash();
@@ -266,8 +419,82 @@ impl Apply for Watched {
         self.machine.load(store);
     }
 
+    fn time_ms(&self, body: &Bytes) -> u64 {
+        self.machine.time_ms(body)
+    }
+
     fn applied(&mut self) {
         self.machine.applied();
+    }
+}
+
+struct WatchedRecovery {
+    checks: Arc<Checks>,
+    machine: Box<dyn Recover>,
+    /// After a missing entry, the state differs from that of the old group.
+    has_skipped: bool,
+}
+
+impl Apply for WatchedRecovery {
+    fn apply(
+        &mut self,
+        position: LogPosition,
+        body: &Bytes,
+        store: &StateStore,
+        batch: Batch,
+        write: &mut dyn FnMut(Batch),
+    ) -> Reply {
+        let mut state = 0;
+        let reply = self.machine.apply(position, body, store, batch, &mut |batch: Batch| {
+            state = batch.state_hash();
+            write(batch);
+        });
+        let (mut known, index) = (self.checks.known.lock(), position.index);
+        let entry = Committed::new(position, body, state);
+        trace::note(format_args!("a recovery applies {index} of term {}", entry.term));
+        match known.committed.get_mut(&index) {
+            Some(before) if (before.term, before.body) == (entry.term, entry.body) => {
+                if self.has_skipped {
+                    before.state = 0;
+                } else if ![0, state].contains(&before.state) {
+                    trace::violation(format_args!(
+                        "a recovery reaches another state at index {index}"
+                    ));
+                }
+            }
+            // The sources lack the rest of the committed log.
+            _ => {
+                let newer = known.committed.iter().find(|(_, it)| it.term > entry.term);
+                let end = newer.map_or(index, |(newer, _)| index.min(*newer));
+                known.truncate(end);
+                // The last entry of a recovery is written after these checks, so its hash is not final.
+                known.add(index, Committed { state: 0, ..entry }, body);
+            }
+        }
+        reply
+    }
+
+    fn load(&mut self, store: &StateStore) {
+        self.machine.load(store);
+    }
+
+    fn time_ms(&self, body: &Bytes) -> u64 {
+        self.machine.time_ms(body)
+    }
+}
+
+impl Recover for WatchedRecovery {
+    fn skip_entries(&mut self) {
+        self.has_skipped = true;
+        self.machine.skip_entries();
+    }
+
+    fn accept_loss(&self, entries: &[Range<u64>]) -> Bytes {
+        self.machine.accept_loss(entries)
+    }
+
+    fn losses(&self, store: &StateStore, index: u64) -> Vec<wire::LossRecord> {
+        self.machine.losses(store, index)
     }
 }
 
@@ -289,6 +516,12 @@ pub struct History {
     /// Those whose send was acknowledged, with the offset that was told; negative: in no queue yet. Without those that
     /// are rolled back.
     pub acknowledged: BTreeMap<String, i64>,
+    /// The messages of the lite topics and of the compacted topic, which no consumer reads. The latter have a key.
+    pub unread: BTreeMap<String, Option<String>>,
+    /// The messages in entries whose loss an operator has accepted.
+    pub lost: BTreeSet<String>,
+    /// Whether a recovery has skipped an entry, which may have ended a transaction.
+    pub has_gaps: bool,
     /// Those whose consumption was acknowledged.
     pub consumed: BTreeSet<String>,
     /// By message group: offset of the message that was consumed last. Empty if the consumer group is not FIFO.
@@ -311,7 +544,7 @@ impl History {
         if due_ms > time_ms {
             trace::violation(format_args!("message {id} came {} ms early", due_ms - time_ms));
         }
-        if self.transactions.get(id).is_some_and(|it| !it.commits || !it.said) {
+        if !self.has_gaps && self.transactions.get(id).is_some_and(|it| !it.commits || !it.said) {
             trace::violation(format_args!("message {id} came, and its producer did not commit it"));
         }
         let last = message.message_group.as_ref().and_then(|group| self.last_consumed.get(group));

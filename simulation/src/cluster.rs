@@ -1,6 +1,8 @@
 //! The nodes of a run: started, watched, started again after they died.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -21,6 +23,7 @@ use raftmq_raft_store::commit_log::VoteRecord;
 use crate::checks::Checks;
 use crate::log_file;
 use crate::loss::Loss;
+use crate::plan::Feature;
 use crate::plan::Plan;
 use crate::votes;
 
@@ -36,11 +39,22 @@ const TRANSACTION_CHECK: Duration = Duration::from_secs(2);
 /// A node this close to the leader has caught up.
 const CAUGHT_UP_ENTRIES: u64 = 256;
 
+/// The number of nodes that can replace a member in one run.
+const SPARE_NODES: u64 = 3;
+/// The host of the object store and the backups.
+const STORAGE_HOST: u64 = 100;
+
 /// All nodes of a run.
 pub struct Cluster {
     pub plan: Plan,
     pub checks: Arc<Checks>,
+    /// The process whose disk holds the object store and the backups. It never dies.
+    pub storage: Process,
     nodes: Vec<Mutex<Slot>>,
+    /// The nodes that should run, in ascending order.
+    members: Mutex<Vec<u64>>,
+    /// While this is set, no node starts.
+    is_stopped: AtomicBool,
 }
 
 struct Slot {
@@ -75,7 +89,8 @@ impl Default for Death {
 impl Cluster {
     /// Nodes that are not running yet.
     pub fn new(plan: Plan) -> Arc<Self> {
-        let disks: Vec<Disk> = (0..plan.node_count).map(|_| Disk::default()).collect();
+        let disks: Vec<Disk> =
+            (0..plan.node_count + SPARE_NODES).map(|_| Disk::default()).collect();
         let nodes = disks.iter().map(|disk| {
             disk.set_faults(|faults| faults.flush_us = plan.flush_us);
             Mutex::new(Slot {
@@ -88,13 +103,68 @@ impl Cluster {
             })
         });
         let nodes = nodes.collect();
-        let checks = Checks::new(disks, plan.flush == FlushMode::Sync);
-        Arc::new(Self { plan, checks, nodes })
+        let (checks, members) =
+            (Checks::new(disks, &plan), Mutex::new((1..=plan.node_count).collect()));
+        let storage = Process::start(STORAGE_HOST, 0, Disk::default());
+        storage.disk().set_faults(|faults| faults.flush_us = (1_000, 20_000));
+        Arc::new(Self { plan, checks, storage, nodes, members, is_stopped: AtomicBool::new(false) })
     }
 
-    /// Node ids.
-    pub fn ids(&self) -> impl Iterator<Item = u64> + use<> {
-        1..=self.plan.node_count
+    /// Returns the ids of the nodes that should run.
+    pub fn ids(&self) -> std::vec::IntoIter<u64> {
+        self.members.lock().clone().into_iter()
+    }
+
+    /// Returns the id of a random node.
+    pub fn any_id(&self) -> u64 {
+        let members = self.members.lock();
+        members[draw().between(0, members.len() as u64 - 1) as usize]
+    }
+
+    /// Starts a node with a new id and an empty disk, if there is a spare one.
+    pub fn start_spare(self: &Arc<Self>) -> Option<u64> {
+        let node_id =
+            self.ids().last().map(|last| last + 1).filter(|id| *id <= self.nodes.len() as u64)?;
+        self.members.lock().push(node_id);
+        tokio::spawn(self.clone().supervise(node_id));
+        Some(node_id)
+    }
+
+    /// Kills a node for good.
+    pub fn retire(&self, node_id: u64) {
+        self.members.lock().retain(|id| *id != node_id);
+        self.kill(node_id, Death::default(), "it is replaced");
+    }
+
+    /// Kills all nodes, runs `work`, and lets them start again.
+    pub async fn while_stopped<T>(&self, work: impl Future<Output = T>) -> T {
+        self.is_stopped.store(true, Ordering::Relaxed);
+        let power_lost = draw().once_in(2);
+        for node_id in self.ids() {
+            self.kill(node_id, Death { power_lost, ..Death::default() }, "the whole group stops");
+        }
+        // Every request of a client has ended by then.
+        tokio::time::sleep(Duration::from_secs(6)).await;
+        let result = work.await;
+        self.is_stopped.store(false, Ordering::Relaxed);
+        result
+    }
+
+    /// Forgets what a node has promised, because its data directory was replaced.
+    pub fn forget(&self, node_id: u64) {
+        self.slot(node_id).votes = false;
+        votes::forget(node_id);
+    }
+
+    /// Returns the value of `tier_to`.
+    pub fn tier_to(&self) -> Option<String> {
+        let place = self.storage.directory().join("tier");
+        self.plan.has(Feature::Tiering).then(|| place.display().to_string())
+    }
+
+    /// Returns the process and the broker of the leader.
+    pub fn leading(&self) -> Option<(Process, Arc<SimulatedBroker>)> {
+        self.node(self.leader()?)
     }
 
     fn slot(&self, node_id: u64) -> parking_lot::MutexGuard<'_, Slot> {
@@ -132,7 +202,7 @@ impl Cluster {
 
     /// Notes who votes, if somebody leads. Tells whether every node is up and does.
     pub fn count_voters(&self) -> bool {
-        let Some((_, leader)) = self.leader().and_then(|leader| self.node(leader)) else {
+        let Some((_, leader)) = self.leading() else {
             return false;
         };
         let members = leader.raft().members();
@@ -142,7 +212,8 @@ impl Cluster {
             // A node that catches up takes itself for what it once was.
             let votes = members.iter().any(|member| member.node_id == node_id && member.voter)
                 && self.node(node_id).is_some_and(|(_, broker)| {
-                    broker.raft().status().applied_index + CAUGHT_UP_ENTRIES >= applied
+                    let status = broker.raft().status();
+                    status.is_member && status.applied_index + CAUGHT_UP_ENTRIES >= applied
                 });
             self.slot(node_id).votes |= votes;
             all &= votes;
@@ -189,6 +260,12 @@ impl Cluster {
         let disk = self.disk(node_id);
         let mut left: Option<Left> = None;
         for incarnation in 0.. {
+            while self.is_stopped.load(Ordering::Relaxed) {
+                tokio::time::sleep(LOOK_INTERVAL).await;
+            }
+            if !self.members.lock().contains(&node_id) {
+                return;
+            }
             net::set_power(node_id, true);
             let process = Process::start(node_id, incarnation, disk.clone());
             self.slot(node_id).process = Some(process.clone());
@@ -222,8 +299,7 @@ impl Cluster {
             if death.loss.happen(&disk) {
                 remains.loss = death.loss;
                 if death.loss.breaks_promise() {
-                    self.slot(node_id).votes = false;
-                    votes::forget(node_id);
+                    self.forget(node_id);
                 }
             }
             left = Some(remains);
@@ -334,7 +410,7 @@ const LOST_ENTRIES: &str = "the group has lost entries";
 
 async fn start(cluster: Arc<Cluster>, process: Process) -> Result<SimulatedBroker, StartError> {
     process.set_open_files_max(cluster.plan.open_files_max);
-    let config = config(&cluster.plan, &process, process.node_id());
+    let config = config(&cluster, &process, process.node_id());
     let (dying, flush) = (process.clone(), cluster.plan.flush);
     let on_fatal = Arc::new(move |error: &std::io::Error| {
         let why = error.to_string();
@@ -350,11 +426,12 @@ async fn start(cluster: Arc<Cluster>, process: Process) -> Result<SimulatedBroke
 }
 
 /// Of a process that takes itself for `node_id`; for a real member, that is its host.
-pub fn config(plan: &Plan, process: &Process, node_id: u64) -> Config {
-    let host = process.node_id();
+pub fn config(cluster: &Cluster, process: &Process, node_id: u64) -> Config {
+    let (plan, host) = (&cluster.plan, process.node_id());
     let address = |host: u64, port: u16| format!("node-{host}:{port}");
     let host_of = |member: u64| if member == node_id { host } else { member };
-    let members = (1..=plan.node_count)
+    let members = cluster
+        .ids()
         .map(|member| Member { node_id: member, peer_address: address(host_of(member), 8082) })
         .collect();
     Config {
@@ -366,7 +443,10 @@ pub fn config(plan: &Plan, process: &Process, node_id: u64) -> Config {
         tls: Tls::Off,
         flush: plan.flush,
         segment_bytes: plan.segment_bytes,
+        retention: plan.retention,
         retention_bytes: plan.retention_bytes,
+        tier_to: cluster.tier_to(),
+        tier_after: plan.tier_after,
         retention_interval: plan.retention_interval,
         timing: plan.timing.clone(),
         transaction_timeout: TRANSACTION_CHECK,

@@ -17,17 +17,19 @@ use crate::cluster::Cluster;
 use crate::cluster::Death;
 use crate::cluster::config;
 use crate::loss::Loss;
+use crate::operator::Operator;
 use crate::plan::Fault;
 
 /// How long a node that lost its disk may take to become a voter, while nothing else goes wrong.
-const REJOIN: Duration = Duration::from_secs(90);
+pub const REJOIN: Duration = Duration::from_secs(90);
 /// How long the log may take to grow until some of it is trimmed.
 const TRIM: Duration = Duration::from_secs(60);
 /// Host of a process that takes itself for a member.
-const STRAY_HOST: u64 = 9;
+const STRAY_HOST: u64 = 99;
 
 /// Faults until the time of the plan is over; all are taken back at the end. Returns how many.
-pub async fn torment(cluster: Arc<Cluster>) -> u64 {
+pub async fn torment(operator: &Operator) -> u64 {
+    let cluster = &operator.cluster;
     let until = Instant::now() + cluster.plan.chaos;
     let mut count = 0;
     while Instant::now() < until {
@@ -36,7 +38,7 @@ pub async fn torment(cluster: Arc<Cluster>) -> u64 {
         let kinds = &cluster.plan.faults;
         let fault = kinds[draw().between(0, kinds.len() as u64 - 1) as usize];
         trace::note(format_args!("fault {fault:?}"));
-        happen(&cluster, fault).await;
+        happen(operator, fault).await;
         count += 1;
     }
     for node_id in cluster.ids() {
@@ -50,7 +52,7 @@ pub async fn torment(cluster: Arc<Cluster>) -> u64 {
             process.resume();
         }
     }
-    healthy_links(&cluster);
+    healthy_links(cluster);
     count
 }
 
@@ -94,7 +96,7 @@ fn each_link(cluster: &Cluster, change: impl Fn(u64, u64)) {
 
 /// Some node; the leader half of the time.
 fn some_node(cluster: &Cluster) -> u64 {
-    let any = draw().between(1, cluster.plan.node_count);
+    let any = cluster.any_id();
     let leader = cluster.leader();
     if draw().once_in(2) { leader.unwrap_or(any) } else { any }
 }
@@ -108,7 +110,8 @@ fn down(low_ms: u64, high_ms: u64) -> Duration {
     Duration::from_millis(draw().between(low_ms, high_ms))
 }
 
-async fn happen(cluster: &Cluster, fault: Fault) {
+async fn happen(operator: &Operator, fault: Fault) {
+    let cluster = &*operator.cluster;
     let node_id = some_node(cluster);
     let disk = cluster.disk(node_id);
     match fault {
@@ -145,9 +148,9 @@ async fn happen(cluster: &Cluster, fault: Fault) {
         }
         Fault::Split => {
             trouble_all(cluster);
-            let side: Vec<bool> = cluster.ids().map(|_| draw().once_in(2)).collect();
+            let side = Vec::from_iter(cluster.ids().filter(|_| draw().once_in(2)));
             each_link(cluster, |from, to| {
-                net::set_cut(from, to, side[from as usize - 1] != side[to as usize - 1]);
+                net::set_cut(from, to, side.contains(&from) != side.contains(&to));
             });
             lasting(cluster).await;
             healthy_links(cluster);
@@ -251,11 +254,44 @@ async fn happen(cluster: &Cluster, fault: Fault) {
         Fault::SlowSnapshots => slow_snapshots(cluster).await,
         Fault::SlowReads => slow_reads(cluster, node_id).await,
         Fault::Stray => stray(cluster, node_id).await,
+        Fault::Diverge => diverge(cluster, node_id).await,
+        Fault::HungStore => {
+            cluster.storage.disk().set_faults(|faults| faults.hangs = true);
+            lasting(cluster).await;
+            cluster.storage.disk().set_faults(|faults| faults.hangs = false);
+        }
+        Fault::Replace => operator.replace(node_id).await,
+        Fault::LostEntry => operator.lose_entry().await,
+        Fault::Recover => operator.recover().await,
+        Fault::Restore => operator.restore().await,
     }
 }
 
+/// Makes the state of a node wrong, and waits until the node has noticed that and has rebuilt it.
+async fn diverge(cluster: &Cluster, node_id: u64) {
+    if !settled(cluster, Duration::from_secs(10)).await {
+        return;
+    }
+    cluster.checks.diverge(Some(node_id));
+    let is_rebuilt = || {
+        let raft = |id| Some(cluster.node(id)?.1.raft());
+        let same =
+            cluster.ids().filter(|id| *id != node_id).filter_map(raft).map(|it| it.applied());
+        let own = raft(node_id).filter(|it| !it.is_quarantined()).map(|it| it.applied());
+        cluster.checks.has_diverged()
+            && own.is_some_and(|own| {
+                own.position.map_or(0, |it| it.index) >= cluster.checks.diverged_until()
+                    && Vec::from_iter(same).iter().all(|it| it.state_hash == own.state_hash)
+            })
+    };
+    if !eventually(REJOIN, is_rebuilt).await {
+        trace::violation(format_args!("node {node_id} goes on with a wrong state"));
+    }
+    cluster.checks.diverge(None);
+}
+
 /// Asks a node to hand leadership over, if it leads.
-async fn transfer(cluster: &Cluster, from: u64, to: Option<u64>) {
+pub async fn transfer(cluster: &Cluster, from: u64, to: Option<u64>) {
     if let Some((process, broker)) = cluster.node(from) {
         let group = broker.raft();
         let hand_over = process.run(async move { group.transfer_leader(to).await });
@@ -319,11 +355,11 @@ async fn forgotten(cluster: &Cluster, index: u64, patience: Duration) {
 }
 
 /// Waits until every node is a voter again.
-async fn rejoined(cluster: &Cluster) {
+pub async fn rejoined(cluster: &Cluster) {
     if !settled(cluster, REJOIN).await {
         let state = |node_id| {
             let status = cluster.node(node_id)?.1.raft().status();
-            Some((status.membership, status.applied_index))
+            Some((status.membership, status.applied_index, status.trouble))
         };
         let states: Vec<_> = cluster.ids().map(state).collect();
         trace::violation(format_args!(
@@ -507,7 +543,7 @@ async fn stray(cluster: &Cluster, node_id: u64) {
         return;
     }
     let process = Process::start(STRAY_HOST, draw().between(0, u64::MAX), Disk::default());
-    let config = config(&cluster.plan, &process, node_id);
+    let config = config(cluster, &process, node_id);
     tokio::spawn(process.run(async move {
         let on_fatal = Arc::new(|_: &std::io::Error| ());
         let broker = SimulatedBroker::start(config, on_fatal, |machine| machine).await;
@@ -519,13 +555,20 @@ async fn stray(cluster: &Cluster, node_id: u64) {
     rejoined(cluster).await;
 }
 
-async fn settled(cluster: &Cluster, patience: Duration) -> bool {
+/// Waits until every node is a voter and has all its segments. Returns `false` after `patience`.
+pub async fn settled(cluster: &Cluster, patience: Duration) -> bool {
+    let has_all = |id| cluster.node(id).is_some_and(|(_, it)| !it.raft().status().is_fetching);
+    eventually(patience, || cluster.count_voters() && cluster.ids().all(has_all)).await
+}
+
+/// Waits until `holds`. Returns `false` after `patience`.
+pub async fn eventually(patience: Duration, holds: impl Fn() -> bool) -> bool {
     let until = Instant::now() + patience;
-    while Instant::now() < until {
-        if cluster.count_voters() {
-            return true;
+    while !holds() {
+        if Instant::now() >= until {
+            return false;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    false
+    true
 }

@@ -9,6 +9,8 @@ use parking_lot::Mutex;
 use raftmq_env::draw;
 use raftmq_env::time;
 use raftmq_env::trace;
+use raftmq_proto::raftmq::CreateTopic;
+use raftmq_proto::raftmq::MessageType;
 use raftmq_proto::v2;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::TransactionResolution;
@@ -23,10 +25,16 @@ use tonic::Request;
 use crate::checks::History;
 use crate::checks::Transaction;
 use crate::cluster::Cluster;
+use crate::plan::Feature;
+use crate::plan::Plan;
 
 /// The topic of a run.
-pub const TOPIC: &str = "orders";
-/// Its consumer group.
+const TOPIC: &str = "orders";
+/// The compacted topic.
+const COMPACTED_TOPIC: &str = "prices";
+/// The parent of the lite topics.
+const LITE_TOPIC: &str = "sessions";
+/// The consumer group of [`TOPIC`].
 pub const GROUP: &str = "billing";
 /// The client that is asked how transactions end.
 const ASKED: &str = "asked@1";
@@ -65,7 +73,23 @@ impl Load {
             let Some((process, broker)) = self.cluster.node(leader) else { continue };
             let (queue_count, fifo) = (self.cluster.plan.queue_count, self.cluster.plan.fifo);
             let make = process.run(async move {
-                broker.create_topic(TOPIC, queue_count).await?;
+                use MessageType::*;
+                for (name, types) in [
+                    (TOPIC, &[Normal, Fifo, Delay, Transaction][..]),
+                    (COMPACTED_TOPIC, &[Normal]),
+                    (LITE_TOPIC, &[Lite]),
+                ] {
+                    let message_types = types.iter().map(|it| i32::from(*it)).collect();
+                    let (name, compacted) = (name.to_owned(), name == COMPACTED_TOPIC);
+                    let topic = CreateTopic {
+                        name,
+                        queue_count,
+                        message_types,
+                        compacted,
+                        ..Default::default()
+                    };
+                    broker.create_topic(topic).await?;
+                }
                 broker.create_group(GROUP, 1000, fifo).await
             });
             if let Ok(Ok(_)) = tokio::time::timeout(CALL_TIMEOUT, make).await {
@@ -85,14 +109,18 @@ impl Load {
             ))
             .await;
             let count = draw().between(1, plan.messages_max as u64);
-            let kind = kind(&client);
+            let (topic, kind) = kind(&client, &plan);
             let messages: Vec<_> = (0..count)
                 .map(|_| {
                     next += 1;
                     let bytes = draw().between(0, plan.body_bytes_max as u64) as usize;
-                    message(&format!("{number}-{next}"), &kind, bytes, plan.frames_in_bodies)
+                    message(topic, &format!("{number}-{next}"), &kind, bytes, plan.frames_in_bodies)
                 })
                 .collect();
+            if topic != TOPIC {
+                let unread = messages.iter().map(|it| (id_of(it), kind.keys.first().cloned()));
+                self.history.lock().unread.extend(unread);
+            }
             match kind.message_type() {
                 v2::MessageType::Transaction => self.transact(&client, &messages).await,
                 _ => self.send(&client, &messages).await,
@@ -158,7 +186,9 @@ impl Load {
         let settings = v2::TelemetryCommand { status: None, command: Some(settings) };
         loop {
             tokio::time::sleep(Duration::from_millis(100)).await;
-            let Some((process, broker)) = self.cluster.node(1) else { continue };
+            let Some((process, broker)) = self.cluster.node(self.cluster.any_id()) else {
+                continue;
+            };
             let (load, request) = (self.clone(), request(ASKED, settings.clone(), CALL_TIMEOUT));
             tokio::spawn(process.run(async move {
                 let Ok(answer) = broker.client().telemetry(request).await else { return };
@@ -332,26 +362,43 @@ impl Load {
     }
 }
 
-/// What is special about the messages of a send. Most are plain.
-fn kind(client: &str) -> v2::SystemProperties {
+/// Returns the topic of the next send, and what is special about its messages.
+fn kind(client: &str, plan: &Plan) -> (&'static str, v2::SystemProperties) {
     let mut kind = v2::SystemProperties::default();
-    match draw().between(0, 5) {
-        0 => kind.delivery_timestamp = Some((time::wall() + draw().micros(0, 5_000_000)).into()),
+    match draw().between(0, 6) {
+        0 if plan.has(Feature::DelayedMessages) => {
+            kind.delivery_timestamp = Some((time::wall() + draw().micros(0, 5_000_000)).into());
+        }
         1 => kind.message_group = Some(client.to_owned()),
-        2 => kind.set_message_type(v2::MessageType::Transaction),
+        2 if plan.has(Feature::HalfMessages) => kind.set_message_type(v2::MessageType::Transaction),
+        3 if plan.has(Feature::Compaction) => {
+            kind.keys = vec![format!("key-{}", draw().between(0, 20))];
+            return (COMPACTED_TOPIC, kind);
+        }
+        4 if plan.has(Feature::LiteTopics) => {
+            kind.lite_topic = Some(format!("session-{}", draw().between(0, 20)));
+            kind.set_message_type(v2::MessageType::Lite);
+            return (LITE_TOPIC, kind);
+        }
         _ => (),
     }
-    kind
+    (TOPIC, kind)
 }
 
-fn message(id: &str, kind: &v2::SystemProperties, bytes: usize, with_frame: bool) -> v2::Message {
+fn message(
+    topic: &str,
+    id: &str,
+    kind: &v2::SystemProperties,
+    bytes: usize,
+    with_frame: bool,
+) -> v2::Message {
     let mut body = format!("{id}:").into_bytes();
     if with_frame {
         body.extend_from_slice(&format::encode_frame(1, 1000, FrameKind::Normal, b"a message"));
     }
     body.resize(body.len() + bytes, b'x');
     v2::Message {
-        topic: Some(resource(TOPIC)),
+        topic: Some(resource(topic)),
         system_properties: Some(v2::SystemProperties { message_id: id.into(), ..kind.clone() }),
         body: body.into(),
         ..Default::default()

@@ -1,13 +1,23 @@
 //! What the log on a simulated disk says, read without the product's help (`docs/formats.md`).
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use parking_lot::Mutex;
 use raftmq_env::Disk;
 use raftmq_env::draw;
 use raftmq_raft_store::commit_log::format;
 
 const DIRECTORY: &str = "log";
+
+/// The indexes of the entries in which a bit was flipped, on any disk.
+static FLIPPED: Mutex<BTreeSet<u64>> = Mutex::new(BTreeSet::new());
+
+/// Returns whether a bit of the entry at `index` was ever flipped.
+pub fn was_flipped(index: u64) -> bool {
+    FLIPPED.lock().contains(&index)
+}
 
 /// Names of the segments that would survive a power cut now, oldest first.
 pub fn segments(disk: &Disk) -> Vec<String> {
@@ -35,7 +45,8 @@ pub fn entries(disk: &Disk) -> BTreeMap<u64, u64> {
     for name in segments(disk) {
         disk.read_durable(DIRECTORY, &name, |segment| {
             each_frame(segment, |_, _, (term, index)| {
-                entries.insert(index, term);
+                // A placeholder has the term 0, and so has the first entry.
+                entries.extend((term > 0).then_some((index, term)));
             });
         });
     }
@@ -75,12 +86,28 @@ pub fn damage_closed(disk: &Disk) -> bool {
 
 /// Flips a bit of one entry of a segment, which `choose` picks by their number, and tells whether there was one.
 pub fn damage(disk: &Disk, name: &str, choose: impl FnOnce(usize) -> Option<usize>) -> bool {
-    let mut ends = Vec::new();
+    let mut frames = Vec::new();
     disk.read_durable(DIRECTORY, name, |segment| {
-        each_frame(segment, |offset, length, _| ends.push(offset + length));
+        each_frame(segment, |offset, length, (_, index)| frames.push((offset, length, index)));
     });
-    let chosen = choose(ends.len()).and_then(|chosen| ends.get(chosen));
-    chosen.is_some_and(|end| disk.flip(&path(name), end - 1).is_ok())
+    let Some(&(offset, length, index)) = choose(frames.len()).and_then(|it| frames.get(it)) else {
+        return false;
+    };
+    FLIPPED.lock().insert(index);
+    // Without a body, the checksum is hit: this module reads the rest of the header unchecked.
+    let byte = if length > format::FRAME_HEADER_BYTES { offset + length - 1 } else { offset };
+    disk.flip(&path(name), byte).is_ok()
+}
+
+/// Flips a bit of the entry at `index`, if the disk has it.
+pub fn damage_entry(disk: &Disk, index: u64) {
+    let first_index = |name: &String| name.trim_end_matches(".log").parse::<u64>().ok();
+    let mut segments = segments(disk).into_iter().rev();
+    if let Some((first, name)) =
+        segments.find_map(|it| Some((first_index(&it).filter(|first| *first <= index)?, it)))
+    {
+        damage(disk, &name, |_| Some((index - first) as usize));
+    }
 }
 
 /// Where a segment lies.

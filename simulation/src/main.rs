@@ -6,7 +6,7 @@
 //!                                       |        |
 //!                                    load      checks: what must hold, at every step
 //!                                       |
-//!                                    faults, from plan (the seed)
+//!                                    faults and operator, from plan (the seed)
 //! ```
 //!
 //! What is simulated, and how: `env/src/simulated`. Not here: real processes, disks and
@@ -18,6 +18,7 @@ mod faults;
 mod load;
 mod log_file;
 mod loss;
+mod operator;
 mod plan;
 mod run;
 mod suite;
@@ -121,6 +122,19 @@ const FINDABLE: &[&str] = &[
     "half-message-visible",
     "commit-after-rollback",
     "transaction-ends-twice",
+];
+
+/// Bugs that only a combination of features shows. The plan `swarm` must find them.
+const FINDABLE_BY_SWARM: &[&str] = &[
+    "segment-dated-early",
+    "corrupt-entry-skipped",
+    "recovery-stops-at-damage",
+    "old-folder-not-copied",
+    "lost-entry-blocks-copies",
+    "lost-timer-kept",
+    "lost-message-stays-indexed",
+    "backup-guard-leaks",
+    "wrong-state-ignored",
 ];
 
 fn main() -> anyhow::Result<ExitCode> {
@@ -305,9 +319,12 @@ fn selftest(
     suite: impl Fn(Option<String>, bool, bool) -> Suite,
 ) -> anyhow::Result<ExitCode> {
     let mut missed = 0;
-    for bug in FINDABLE.iter().filter(|bug| only.is_none_or(|only| only == **bug)) {
+    for bug in
+        FINDABLE_BY_SWARM.iter().chain(FINDABLE).filter(|bug| only.is_none_or(|only| only == **bug))
+    {
         let started = Instant::now();
-        let suite = suite(Some((*bug).to_owned()), false, true);
+        let plan = FINDABLE_BY_SWARM.contains(bug).then(|| "swarm".to_owned());
+        let suite = Suite { plan, ..suite(Some((*bug).to_owned()), false, true) };
         let mut caught: Option<(u64, String)> = None;
         suite.run(1..=SELFTEST_SEEDS, |report| {
             if let (seed, Some(violation)) = (report.seed, report.violation.clone())

@@ -1,6 +1,6 @@
 //! What a seed stands for: sizes, timings and which faults may happen.
 //!
-//! Swarm testing: each seed leaves out some kinds of faults and stretches some parameters, so that no
+//! Swarm testing (Groce et al., ISSTA 2012): each seed leaves out some features and kinds of faults, and stretches some parameters, so that no
 //! fixed mixture hides what only shows without a certain fault, or with few of them.
 
 use std::time::Duration;
@@ -71,6 +71,49 @@ pub enum Fault {
     SlowReads,
     /// A second process takes itself for a member, with an empty disk and another address.
     Stray,
+    /// A node with a new id replaces a member, which may be dead.
+    Replace,
+    /// The same entry is corrupt on all nodes, and an operator accepts its loss.
+    LostEntry,
+    /// A node's state becomes different from that of the others.
+    Diverge,
+    /// The object store completes no write for a while.
+    HungStore,
+    /// All nodes stop, and an operator recovers the group from some of their disks.
+    Recover,
+    /// All disks are lost, and an operator restores the last backup.
+    Restore,
+}
+
+/// A feature or an admin operation that a seed may enable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Feature {
+    Tiering,
+    ShortRetention,
+    Compaction,
+    DelayedMessages,
+    HalfMessages,
+    LiteTopics,
+    Backups,
+    NodeReplacement,
+    BitFlips,
+    /// Restores need [`Self::Backups`] too.
+    RestoreOrRecover,
+}
+
+impl Feature {
+    const ALL: [Self; 10] = [
+        Self::Tiering,
+        Self::ShortRetention,
+        Self::Compaction,
+        Self::DelayedMessages,
+        Self::HalfMessages,
+        Self::LiteTopics,
+        Self::Backups,
+        Self::NodeReplacement,
+        Self::BitFlips,
+        Self::RestoreOrRecover,
+    ];
 }
 
 impl Fault {
@@ -97,6 +140,13 @@ impl Fault {
 /// A run.
 #[derive(Clone, Debug)]
 pub struct Plan {
+    seed: u64,
+    /// The enabled features.
+    pub features: Vec<Feature>,
+    /// The age at which retention deletes messages. Zero means no limit.
+    pub retention: Duration,
+    /// The age at which a segment moves to the object store, with [`Feature::Tiering`].
+    pub tier_after: Duration,
     /// Nodes of the group.
     pub node_count: u64,
     /// How long the fault phase lasts.
@@ -154,6 +204,12 @@ pub struct Directed {
 
 /// All directed plans.
 pub const DIRECTED: &[Directed] = &[
+    Directed {
+        name: "swarm",
+        holds: "any combination of features, admin operations and faults keeps every acknowledged message",
+        open: false,
+        change: Plan::swarm,
+    },
     Directed {
         name: "interrupted-install",
         holds: "a snapshot whose transfer breaks while it is installed brings all messages",
@@ -349,10 +405,45 @@ impl Plan {
             }
         };
         anyhow::ensure!(name.is_none() || directed.is_some(), "there is no such plan: {name:?}");
-        if let Some(directed) = directed {
-            (directed.change)(&mut plan);
-        }
+        directed.map_or(Self::swarm as fn(&mut Self), |directed| directed.change)(&mut plan);
         Ok(plan)
+    }
+
+    /// Returns whether `feature` is enabled.
+    pub fn has(&self, feature: Feature) -> bool {
+        self.features.contains(&feature)
+    }
+
+    /// Enables each feature with a probability of one half, and adds the faults that belong to it.
+    fn swarm(&mut self) {
+        let mut rng = ChaCha8Rng::seed_from_u64(self.seed.rotate_left(32));
+        self.features = Feature::ALL.into_iter().filter(|_| rng.random_bool(0.5)).collect();
+        self.tier_after = Duration::from_secs(rng.random_range(0..8));
+        if self.has(Feature::ShortRetention) {
+            self.retention = Duration::from_secs(rng.random_range(8..20));
+            // The age of a deleted message can only be checked without a size limit.
+            self.retention_bytes = 0;
+        }
+        self.segment_bytes = self.segment_bytes.min(16 << 10);
+        self.retention_bytes = self.retention_bytes.min(8 * self.segment_bytes);
+        let mut faults = Vec::new();
+        for feature in &self.features {
+            faults.extend_from_slice(match feature {
+                Feature::Tiering => &[Fault::HungStore],
+                Feature::NodeReplacement => {
+                    &[Fault::Replace, Fault::Loses(Loss::TablesAndSnapshots)]
+                }
+                Feature::BitFlips => {
+                    &[Fault::Loses(Loss::OldEntry), Fault::LostEntry, Fault::Diverge]
+                }
+                Feature::RestoreOrRecover if self.has(Feature::Backups) => {
+                    &[Fault::Recover, Fault::Restore]
+                }
+                Feature::RestoreOrRecover => &[Fault::Recover],
+                _ => &[],
+            });
+        }
+        self.faults.extend(faults);
     }
 
     fn only(&mut self, faults: &[Fault]) {
@@ -407,6 +498,10 @@ impl Plan {
             faults.push(Fault::Kill);
         }
         Self {
+            seed,
+            features: vec![Feature::DelayedMessages, Feature::HalfMessages],
+            retention: Duration::ZERO,
+            tier_after: Duration::ZERO,
             node_count,
             chaos,
             faults,

@@ -23,7 +23,7 @@ use crate::checks::History;
 use crate::cluster::Cluster;
 use crate::faults;
 use crate::load::Load;
-use crate::load::TOPIC;
+use crate::operator::Operator;
 use crate::plan::Plan;
 
 /// Time for the group to come to rest when nothing is broken any more.
@@ -185,16 +185,20 @@ impl Progress {
             return;
         }
         let (stop, stopped) = watch::channel(false);
+        let (heal, healed) = watch::channel(false);
         let mut producers = Vec::new();
         for number in 0..self.cluster.plan.producers {
             producers.push(tokio::spawn(self.load.clone().produce(number, stopped.clone())));
         }
         for number in 0..self.cluster.plan.consumers {
-            tokio::spawn(self.load.clone().consume(number, stopped.clone()));
+            tokio::spawn(self.load.clone().consume(number, healed.clone()));
         }
         tokio::spawn(self.load.clone().answer_checks());
-        self.faults = faults::torment(self.cluster.clone()).await;
+        let operator = Operator::start(self.cluster.clone(), self.load.history.clone());
+        self.faults = faults::torment(&operator).await;
         trace::note(format_args!("everything is well from here on"));
+        heal.send_replace(true);
+        operator.check_group_works().await;
         stop.send_replace(true);
         let until = Instant::now() + HEALING;
         for producer in producers {
@@ -239,6 +243,7 @@ impl Progress {
             .acknowledged
             .keys()
             .filter(|id| !history.consumed.contains(*id) && !history.perhaps_consumed.contains(*id))
+            .filter(|id| !history.unread.contains_key(*id) && !history.lost.contains(*id))
             .filter(|id| self.cluster.checks.stored_at(id).is_none_or(|index| index >= trimmed))
             .collect();
         let first = missing.first()?;
@@ -252,54 +257,63 @@ impl Progress {
 
     /// The final inspection, once all activity has stopped.
     async fn inspect(&self) {
-        self.cluster.checks.logs_match();
-        let mut all = Vec::new();
+        self.cluster.checks.logs_match(self.cluster.ids());
         for node_id in self.cluster.ids() {
             let Some((process, broker)) = self.cluster.node(node_id) else { continue };
             let until = Instant::now() + REPAIR;
             loop {
-                let broker = broker.clone();
-                let contents = process.run(async move { broker.contents() });
-                let Ok(contents) = tokio::time::timeout(READ_MAX, contents).await else { break };
+                let reader = broker.clone();
+                let contents = process.run(async move { reader.contents() });
+                let Ok(contents) = tokio::time::timeout(READ_MAX, contents).await else {
+                    return trace::violation(format_args!(
+                        "node {node_id} does not finish reading"
+                    ));
+                };
                 // What a disk has lost may still be on its way from another node.
                 let is_whole = contents.iter().all(|message| message.body.is_ok());
                 if is_whole || Instant::now() >= until {
-                    all.push((node_id, contents));
+                    self.check_node(node_id, &contents);
                     break;
                 }
                 tokio::time::sleep(Duration::from_secs(5)).await;
             }
         }
-        let trimmed = self.trimmed_before();
+    }
+
+    /// Checks that a node holds every acknowledged message that was not deleted, replaced or accepted as lost.
+    fn check_node(&self, node_id: u64, contents: &[Stored]) {
+        let (checks, trimmed) = (&self.cluster.checks, self.trimmed_before());
         let history = self.load.history.lock();
-        let mut first: Option<Vec<Stored>> = None;
-        for (node_id, contents) in all {
-            check_contents(node_id, &contents, &history);
-            let held: BTreeMap<&str, i64> =
-                contents.iter().map(|m| (m.message_id.as_str(), m.offset as i64)).collect();
-            for (id, offset) in &history.acknowledged {
-                let gone = self.cluster.checks.stored_at(id).is_some_and(|index| index < trimmed);
-                let holds = held.get(id.as_str()).is_some_and(|at| *offset < 0 || at == offset);
-                if self.cluster.checks.is_flushed() && !gone && !holds {
-                    trace::violation(format_args!(
-                        "message {id} was acknowledged at offset {offset}; node {node_id} lacks it"
-                    ));
-                }
+        check_contents(node_id, contents, &history);
+        let held: BTreeMap<&str, i64> =
+            contents.iter().map(|m| (m.message_id.as_str(), m.offset as i64)).collect();
+        // By key: the entry of its newest message that is held or lost.
+        let mut newest = BTreeMap::new();
+        for (id, key) in &history.unread {
+            if key.is_some() && (held.contains_key(id.as_str()) || history.lost.contains(id)) {
+                let index: &mut Option<u64> = newest.entry(key).or_default();
+                *index = checks.stored_at(id).max(*index);
             }
-            match &first {
-                Some(first) if *first != contents => trace::violation(format_args!(
-                    "node {node_id} holds other messages than the first"
-                )),
-                Some(_) => (),
-                None => first = Some(contents),
+        }
+        for (id, offset) in history.acknowledged.iter().filter(|_| checks.is_flushed()) {
+            let stored = checks.stored_at(id);
+            let is_gone = match history.unread.get(id) {
+                Some(key @ Some(_)) => newest.get(key).is_some_and(|newest| *newest >= stored),
+                _ => stored.is_some_and(|index| index < trimmed),
+            };
+            let holds = held.get(id.as_str()).is_some_and(|at| *offset < 0 || at == offset);
+            if !is_gone && !holds && !history.lost.contains(id) {
+                trace::violation(format_args!(
+                    "message {id} was acknowledged at offset {offset}; node {node_id} lacks it"
+                ));
             }
         }
     }
 }
 
 fn check_contents(node_id: u64, contents: &[Stored], history: &History) {
-    let mut ids = BTreeSet::new();
-    for message in contents.iter().filter(|message| message.topic == TOPIC) {
+    let (mut ids, mut keys) = (BTreeSet::new(), BTreeSet::new());
+    for message in contents.iter().filter(|message| !message.topic.starts_with('%')) {
         let id = &message.message_id;
         match &message.body {
             Err(error) => trace::violation(format_args!(
@@ -313,6 +327,11 @@ fn check_contents(node_id: u64, contents: &[Stored], history: &History) {
         }
         if !history.sent.contains_key(id) {
             trace::violation(format_args!("node {node_id} holds {id:?}, which nobody sent"));
+        }
+        if let Some(Some(key)) = history.unread.get(id)
+            && !keys.insert(key)
+        {
+            trace::violation(format_args!("node {node_id} holds two messages with {key}"));
         }
         if !ids.insert(id) {
             trace::violation(format_args!("node {node_id} holds message {id} twice"));

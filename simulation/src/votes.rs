@@ -23,10 +23,14 @@ const SOURCE: &str = "raftmq_raft_store::log_store";
 /// The last vote of each node.
 static PROMISED: Mutex<BTreeMap<u64, VoteRecord>> = Mutex::new(BTreeMap::new());
 
-/// Begins to listen.
+/// Begins to listen, and to copy the warnings of the nodes into the trace.
 pub fn listen() {
     let votes = Targets::new().with_target(SOURCE, LevelFilter::DEBUG);
-    tracing_subscriber::registry().with(Votes.with_filter(votes)).init();
+    let warnings = Targets::new().with_target("raftmq", LevelFilter::WARN);
+    tracing_subscriber::registry()
+        .with(Votes.with_filter(votes))
+        .with(Warnings.with_filter(warnings))
+        .init();
 }
 
 /// The last vote that `node_id` made durable, as far as it knew.
@@ -37,6 +41,20 @@ pub fn promised(node_id: u64) -> Option<VoteRecord> {
 /// The node comes back as somebody else, who has promised nothing.
 pub fn forget(node_id: u64) {
     PROMISED.lock().remove(&node_id);
+}
+
+struct Warnings;
+
+impl<S: Subscriber> Layer<S> for Warnings {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let mut text = String::new();
+        event.record(&mut |field: &Field, value: &dyn std::fmt::Debug| {
+            text += &format!(" {field}={value:?}");
+        });
+        if let Some(process) = Process::try_current() {
+            trace::note(format_args!("{process:?} warns:{text}"));
+        }
+    }
 }
 
 struct Votes;

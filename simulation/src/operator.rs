@@ -1,0 +1,481 @@
+//! Admin operations: backups, node replacement, accepted loss, recovery and restore.
+
+use std::io;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use std::time::UNIX_EPOCH;
+
+use anyhow::Context;
+use futures::StreamExt;
+use futures::TryStreamExt;
+use parking_lot::Mutex;
+use raftmq_broker::simulation::SimulatedBroker;
+use raftmq_env::Process;
+use raftmq_env::draw;
+use raftmq_env::time;
+use raftmq_env::trace;
+use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::RaftHandle;
+use raftmq_raft_store::commit_log::format;
+use raftmq_raft_store::objects::Objects;
+use raftmq_raft_store::offline::Recovery;
+use raftmq_raft_store::offline::Report;
+use raftmq_raft_store::offline::Survivor;
+use raftmq_raft_store::offline::Target;
+use tokio::time::Instant;
+
+use crate::checks::History;
+use crate::cluster::Cluster;
+use crate::cluster::Death;
+use crate::faults;
+use crate::faults::REJOIN;
+use crate::faults::eventually;
+use crate::faults::settled;
+use crate::log_file;
+use crate::plan::Feature;
+
+/// An offline command on the disk of node N runs on the host with this number plus N.
+const TOOL_HOST: u64 = 200;
+/// The timeout of an admin request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(70);
+/// How long an operation waits for a healthy group before it is left out.
+const SETTLE: Duration = Duration::from_secs(10);
+/// The time for all sealed segments to leave the disks, with retention or tiered storage.
+const SHRINK: Duration = Duration::from_secs(90);
+
+/// The operator of a run.
+#[derive(Clone)]
+pub struct Operator {
+    pub cluster: Arc<Cluster>,
+    history: Arc<Mutex<History>>,
+    /// The last complete backup.
+    backup: Arc<Mutex<Option<Backup>>>,
+}
+
+/// A snapshot and the log.
+struct Backup {
+    source: wire::BackupSource,
+    /// The content of each of `source.files`.
+    files: Vec<Vec<u8>>,
+    entries: Range<u64>,
+    frames: Vec<u8>,
+    /// What the node had applied when the backup was requested.
+    requested_at: u64,
+}
+
+impl Operator {
+    /// Starts the periodic backups, if the plan has them.
+    pub fn start(cluster: Arc<Cluster>, history: Arc<Mutex<History>>) -> Self {
+        let operator = Self { cluster, history, backup: Arc::default() };
+        if operator.cluster.plan.has(Feature::Backups) {
+            let operator = operator.clone();
+            tokio::spawn(async move {
+                loop {
+                    tokio::time::sleep(draw().micros(1_000_000, 8_000_000)).await;
+                    // A fault may interrupt it.
+                    let _ = operator.back_up(operator.cluster.any_id()).await;
+                }
+            });
+        }
+        operator
+    }
+
+    /// Sends an admin request to a node.
+    async fn request<T: Send + 'static, F>(
+        &self,
+        node_id: Option<u64>,
+        request: impl FnOnce(Arc<SimulatedBroker>) -> F,
+    ) -> anyhow::Result<T>
+    where
+        F: Future<Output = anyhow::Result<T>> + Send + 'static,
+    {
+        let node = node_id.and_then(|node_id| self.cluster.node(node_id));
+        let (process, broker) = node.context("the node is down, or nobody leads")?;
+        tokio::select! {
+            biased;
+            _ = process.dead() => anyhow::bail!("the node died"),
+            response = tokio::time::timeout(REQUEST_TIMEOUT, process.run(request(broker))) => response?,
+        }
+    }
+
+    /// Repeats `attempt` until it succeeds. It is a violation if that takes longer than [`REJOIN`].
+    async fn insist(&self, what: &str, mut attempt: impl AsyncFnMut() -> anyhow::Result<()>) {
+        let until = Instant::now() + REJOIN;
+        while let Err(error) = attempt().await {
+            if Instant::now() >= until {
+                return trace::violation(format_args!("the operator cannot {what}: {error:#}"));
+            }
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+    }
+
+    async fn back_up(&self, node_id: u64) -> anyhow::Result<()> {
+        let backup = self.request(Some(node_id), |broker| read_backup(broker.raft())).await?;
+        trace::note(format_args!("node {node_id} has supplied a backup of {:?}", backup.entries));
+        *self.backup.lock() = Some(backup);
+        Ok(())
+    }
+
+    /// Adds a running node to the group, and waits until it votes.
+    async fn add_node(&self, node_id: u64, replaces: Option<u64>) {
+        self.insist("add a node", async || {
+            self.request(self.cluster.leader(), move |broker| async move {
+                let added =
+                    broker.raft().add_node(&format!("node-{node_id}:8082"), replaces, true).await?;
+                anyhow::ensure!(added.done, "node {node_id} lacks {} entries", added.lag_entries);
+                Ok(())
+            })
+            .await
+        })
+        .await;
+    }
+
+    /// Replaces the member `old` with a new node. The leader may die meanwhile.
+    pub async fn replace(&self, old: u64) {
+        let cluster = &self.cluster;
+        if !settled(cluster, SETTLE).await {
+            return;
+        }
+        let Some(new) = cluster.start_spare() else { return };
+        faults::healthy_links(cluster);
+        if draw().once_in(2) {
+            cluster.retire(old);
+        }
+        let kill_leader = async {
+            tokio::time::sleep(draw().micros(0, 3_000_000)).await;
+            if let Some(leader) = cluster.leader().filter(|_| draw().once_in(2)) {
+                cluster.kill(leader, Death::default(), "killed during a replacement");
+            }
+        };
+        tokio::join!(self.add_node(new, Some(old)), kill_leader);
+        // The old node counts until the last change of members is committed.
+        let commit = |broker: Arc<SimulatedBroker>| async move {
+            broker.raft().confirm_leadership().await.map_err(anyhow::Error::msg)
+        };
+        self.insist("reach the leader", async || self.request(cluster.leader(), commit).await)
+            .await;
+        cluster.retire(old);
+    }
+
+    /// Corrupts every copy of one entry on the disks, and accepts the loss if no other copy exists.
+    pub async fn lose_entry(&self) {
+        let cluster = &self.cluster;
+        let leader = if settled(cluster, SETTLE).await { cluster.leading() } else { None };
+        let Some(raft) = leader.map(|(_, broker)| broker.raft()) else { return };
+        let sealed = raft.log().closed_segments();
+        let Some(index) =
+            self.some_entry(raft.log().message_first()..sealed.last().map_or(0, |it| it.start))
+        else {
+            return;
+        };
+        // If all nodes had to apply the entry again, only `raftmq cluster recover` could help.
+        for node_id in cluster.ids() {
+            let snapshot = self.request(Some(node_id), |broker| async move {
+                broker.raft().snapshot().await.map_err(anyhow::Error::msg)
+            });
+            if !snapshot.await.is_ok_and(|last| last > index) {
+                return;
+            }
+        }
+        let flip =
+            async { cluster.ids().for_each(|id| log_file::damage_entry(&cluster.disk(id), index)) };
+        cluster.while_stopped(flip).await;
+        self.insist("accept a loss", async || self.accept_losses(index).await).await;
+    }
+
+    /// Returns a random entry among `entries` that holds messages.
+    fn some_entry(&self, entries: Range<u64>) -> Option<u64> {
+        let records = self.cluster.checks.records_in(entries.start.min(entries.end)..entries.end);
+        records.keys().nth(draw().between(1, records.len() as u64) as usize - 1).copied()
+    }
+
+    /// Accepts what the leader lists as unavailable. Succeeds when the entry at `index` needs no more attention.
+    async fn accept_losses(&self, index: u64) -> anyhow::Result<()> {
+        let operator = self.clone();
+        self.request(self.cluster.leader(), move |broker| async move {
+            let raft = broker.raft();
+            let read = raft.read_entries(index..index + 1, 0);
+            for entries in raft.unavailable_entries().await {
+                operator.excuse(entries.clone());
+                broker.accept_loss(entries).await?;
+            }
+            let manifest = raft.store().manifest();
+            let is_lost = manifest.next_lost(index).is_some_and(|lost| lost.contains(&index));
+            if !is_lost && index >= manifest.first_index() {
+                read?;
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Records that the messages in `entries` may be lost. Only corrupt and expired entries can be.
+    fn excuse(&self, entries: Range<u64>) {
+        let checks = &self.cluster.checks;
+        trace::note(format_args!("the operator accepts the loss of {entries:?}"));
+        let is_intact =
+            |index: &u64| !log_file::was_flipped(*index) && *index >= checks.trimmed_before();
+        if let Some(index) = entries.clone().find(is_intact) {
+            trace::violation(format_args!(
+                "entry {index} of {entries:?} is reported as lost, and is intact"
+            ));
+        }
+        self.history.lock().lost.extend(checks.records_in(entries).into_values().flatten());
+    }
+
+    /// Stops the group, and makes a new one from some of its disks and the object store.
+    pub async fn recover(&self) {
+        let cluster = &self.cluster;
+        let leader = if settled(cluster, SETTLE).await { cluster.leading() } else { None };
+        let Some(old_group) = leader.map(|(_, broker)| broker.raft().broker_group_id()) else {
+            return;
+        };
+        let first = cluster.any_id();
+        let others = cluster.ids().filter(|id| *id != first && draw().once_in(3));
+        let survivors = Vec::from_iter([first].into_iter().chain(others));
+        let recovery = cluster.while_stopped(async {
+            for disk in survivors.iter().map(|id| cluster.disk(*id)) {
+                let last = log_file::last_index(&disk).unwrap_or(0);
+                let corrupt = self.some_entry(last.saturating_sub(draw().between(5, 200))..last);
+                if let Some(index) = corrupt.filter(|_| cluster.plan.has(Feature::BitFlips)) {
+                    log_file::damage_entry(&disk, index);
+                }
+            }
+            let expected = survivors
+                .iter()
+                .map(|id| cluster.checks.last_committed_on(&cluster.disk(*id)))
+                .max();
+            if draw().once_in(3) {
+                // The command is killed, and must leave its sources usable.
+                let disk = cluster.disk(first);
+                disk.set_faults(|faults| faults.crash_at_change = Some(draw().between(1, 100)));
+                let _ = self.merge(&survivors, false).await;
+                disk.crash(draw().once_in(2));
+            }
+            let report = self.merge(&survivors, true).await;
+            self.begin_group(first, report, expected.unwrap_or(0))
+        });
+        if recovery.await {
+            self.complete_group(first, old_group).await;
+        }
+    }
+
+    /// Runs `raftmq cluster recover` in the directory of the first of `survivors`.
+    async fn merge(&self, survivors: &[u64], commits: bool) -> io::Result<Report> {
+        let tools = Vec::from_iter(survivors.iter().map(|id| self.tool(*id)));
+        let (tool, machine) = (tools[0].clone(), self.cluster.checks.watch_recovery());
+        let tier_to = self.cluster.tier_to();
+        let merge = async move {
+            let read = tools.iter().map(|tool| Survivor::read(&tool.directory(), |_| ()));
+            let (survivors, mut recovery) =
+                (read.collect::<io::Result<Vec<_>>>()?, Recovery::default());
+            survivors.iter().try_for_each(|survivor| recovery.add_survivor(survivor))?;
+            if let Some(place) = tier_to {
+                recovery.add_object_store(Objects::open(&place)?.into(), survivors[0].group_id);
+            }
+            let target = Target::replacing(&survivors[0])?;
+            let report = recovery.run(&target, machine).await?;
+            if commits {
+                target.commit(&report, "recovered")?;
+            }
+            Ok(report)
+        };
+        tokio::select! {
+            biased;
+            why = tool.dead() => Err(io::Error::other(why)),
+            report = tool.run(merge) => report,
+        }
+    }
+
+    /// Starts a process for an offline command on the disk of a node.
+    fn tool(&self, node_id: u64) -> Process {
+        let disk = self.cluster.disk(node_id);
+        Process::start(TOOL_HOST + node_id, draw().between(0, u64::MAX), disk)
+    }
+
+    /// Wipes all disks, and restores the last backup.
+    pub async fn restore(&self) {
+        let cluster = &self.cluster;
+        let leader = if settled(cluster, SETTLE).await { cluster.leading() } else { None };
+        let Some(old_group) = leader.map(|(_, broker)| broker.raft().broker_group_id()) else {
+            return;
+        };
+        // A backup copies a wrong state if it is taken before the node has compared it.
+        let is_usable = |it: &Backup| {
+            it.source.group_id == old_group && it.requested_at > cluster.checks.diverged_until()
+        };
+        let Some(backup) = self.backup.lock().take().filter(is_usable) else { return };
+        let first = cluster.any_id();
+        let restore = cluster.while_stopped(async {
+            cluster.disk(first).wipe();
+            let (tool, expected) = (self.tool(first), backup.requested_at);
+            let (directory, machine) = (tool.directory(), cluster.checks.watch_recovery());
+            let place = cluster.storage.directory().join("backup").display().to_string();
+            let report = tool.run(async move {
+                let (target, mut recovery) = (Target::empty(&directory)?, Recovery::default());
+                for (file, bytes) in backup.source.files.iter().zip(&backup.files) {
+                    target.add_snapshot_file(&backup.source.snapshot_id, &file.name, bytes)?;
+                }
+                let store = Arc::new(Objects::open(&place)?);
+                store.write("log", &backup.frames).await?;
+                recovery.add_backup(&store, vec![(backup.entries, "log".to_owned())]);
+                recovery.is_self_contained = true;
+                recovery.renew_ms =
+                    time::wall().duration_since(UNIX_EPOCH).ok().map(|it| it.as_millis() as u64);
+                let report = recovery.run(&target, machine).await?;
+                if !report.is_complete() {
+                    return Err(io::Error::other(format!("the backup lacks entries: {report:?}")));
+                }
+                target.commit(&report, "restored").map(|_| report)
+            });
+            self.begin_group(first, report.await, expected)
+        });
+        if restore.await {
+            self.complete_group(first, old_group).await;
+        }
+    }
+
+    /// Checks the `report` of a recovery on node `first`, which must reach the entry `expected`, and wipes the other
+    /// nodes. Returns whether the run continues.
+    fn begin_group(&self, first: u64, report: io::Result<Report>, expected: u64) -> bool {
+        let (cluster, checks) = (&self.cluster, &self.cluster.checks);
+        trace::note(format_args!("node {first} begins a new group: {report:?}"));
+        let report = match report {
+            Ok(report) if report.last_index >= expected => report,
+            other => {
+                trace::violation(format_args!(
+                    "a recovery does not reach entry {expected}: {other:?}"
+                ));
+                return false;
+            }
+        };
+        report
+            .missing
+            .iter()
+            .chain(&report.unapplied)
+            .for_each(|entries| self.excuse(entries.clone()));
+        let mut history = self.history.lock();
+        // The operator accepts the loss of what only the destroyed disks had.
+        history.acknowledged.retain(|id, _| checks.stored_at(id).is_some());
+        history.last_consumed.clear();
+        if let Some(gap) = report.unapplied.first() {
+            history.has_gaps = true;
+            let later = history
+                .acknowledged
+                .iter_mut()
+                .filter(|(id, _)| checks.stored_at(id) >= Some(gap.start));
+            later.for_each(|(_, offset)| *offset = -1);
+        }
+        checks.begin_group();
+        for node_id in cluster.ids() {
+            cluster.forget(node_id);
+            if node_id != first {
+                cluster.disk(node_id).wipe();
+            }
+        }
+        true
+    }
+
+    /// Adds the other nodes to the new group of node `first`, and deletes the objects of the old group once
+    /// `raftmq cluster status` allows that.
+    async fn complete_group(&self, first: u64, old_group: u64) {
+        let cluster = &self.cluster;
+        if draw().once_in(2) {
+            cluster
+                .disk(first)
+                .set_faults(|faults| faults.crash_at_change = Some(draw().between(1, 60)));
+        }
+        for node_id in cluster.ids().filter(|id| *id != first) {
+            self.add_node(node_id, None).await;
+        }
+        faults::rejoined(cluster).await;
+        cluster.checks.set_quorum(cluster.ids().len() / 2 + 1);
+        if cluster.tier_to().is_some() {
+            tokio::time::sleep(2 * cluster.plan.retention_interval).await;
+            let is_copied = || {
+                cluster
+                    .leading()
+                    .is_some_and(|(_, it)| !it.raft().status().trouble.contains("older group"))
+            };
+            if !eventually(REJOIN, is_copied).await {
+                trace::violation(format_args!(
+                    "the new group does not copy the objects of the old one"
+                ));
+            }
+            // The old group may have uploaded nothing.
+            let _ =
+                cluster.storage.disk().lose(&Path::new("tier").join(format!("{old_group:016x}")));
+        }
+    }
+
+    /// Checks, after the last fault, that each node can lead, that a backup succeeds, and that the log shrinks.
+    pub async fn check_group_works(&self) {
+        let cluster = &self.cluster;
+        faults::rejoined(cluster).await;
+        let sealed =
+            cluster.leading().map_or(0, |(_, it)| it.raft().applied().open_segment.first_index);
+        for node_id in cluster.ids() {
+            self.insist("let a node lead", async || {
+                faults::transfer(cluster, cluster.leader().context("nobody leads")?, Some(node_id))
+                    .await;
+                let leads =
+                    eventually(Duration::from_secs(2), || cluster.leader() == Some(node_id));
+                anyhow::ensure!(leads.await, "node {node_id} does not take over");
+                Ok(())
+            })
+            .await;
+        }
+        self.insist("take a backup", async || self.back_up(cluster.any_id()).await).await;
+        let first_files = || {
+            cluster.ids().map(|id| cluster.node(id).map(|(_, it)| it.raft().log().message_first()))
+        };
+        let shrinks =
+            cluster.plan.has(Feature::Tiering) || cluster.plan.has(Feature::ShortRetention);
+        if shrinks && !eventually(SHRINK, || first_files().all(|first| first >= Some(sealed))).await
+        {
+            let first_files = Vec::from_iter(first_files());
+            trace::violation(format_args!(
+                "the logs do not shrink to entry {sealed}: they begin at {first_files:?}"
+            ));
+        }
+    }
+}
+
+/// Reads a backup from a node, as `raftmq backup create` does.
+async fn read_backup(raft: RaftHandle) -> anyhow::Result<Backup> {
+    let requested_at = raft.status().applied_index;
+    let mut guard = raft.begin_backup().await.map_err(anyhow::Error::msg)?;
+    let source = guard.next().await.context("the node offers no snapshot")??;
+    let mut files = Vec::new();
+    for file in &source.files {
+        let request = wire::ReadSnapshotFileRequest {
+            snapshot_id: source.snapshot_id.clone(),
+            name: file.name.clone(),
+        };
+        let chunks = raft.read_backup_file(&request)?.map_ok(|chunk| chunk.data.to_vec());
+        files.push(chunks.try_concat().await?);
+        // A slow reader holds its snapshot while retention runs.
+        tokio::time::sleep(draw().micros(0, 300_000)).await;
+    }
+    let mut first_index = source.needed_first_index;
+    loop {
+        let request =
+            wire::ReadLogRequest { first_index, next_index: u64::MAX, ..Default::default() };
+        let chunks: Vec<wire::LogChunk> = raft.read_backup_log(request)?.try_collect().await?;
+        if let Some(expired) = chunks.last().filter(|chunk| chunk.expired) {
+            first_index = expired.first_index;
+            continue;
+        }
+        let frames = Vec::from_iter(chunks.iter().map(|chunk| &chunk.frames[..])).concat();
+        let count = format::decode_frames(frames.clone().into())?.len() as u64;
+        return Ok(Backup {
+            source,
+            files,
+            entries: first_index..first_index + count,
+            frames,
+            requested_at,
+        });
+    }
+}
