@@ -157,6 +157,15 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} found damage in its commit log, and repairs it if the group has other nodes."
           runbook: docs/runbooks.md#raftmqlogdamaged
+      - alert: RaftmqStateDiffers
+        # A rebuild can begin and end between two scrapes.
+        expr: |
+          max by (job, instance) (raftmq_state_differs) > 0
+          or sum by (job, instance) (increase(raftmq_state_rebuilds_total[1h])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The state of {{ $labels.instance }} differs from that of its peers, or was rebuilt."
+          runbook: docs/runbooks.md#raftmqstatediffers
       - alert: RaftmqUnreadableMessages
         expr: sum by (job, instance) (increase(raftmq_unreadable_messages_total[10m])) > 0
         labels: {severity: critical}

@@ -296,6 +296,23 @@ tests:
               runbook: docs/runbooks.md#raftmqlogdamaged
   - interval: 1m
     input_series:
+      - {series: 'raftmq_state_differs{job="j", instance="x"}', values: '0x5 1x5'}
+      - {series: 'raftmq_state_rebuilds_total{job="j", instance="y"}', values: '0x5 1x5'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: RaftmqStateDiffers, exp_alerts: []}
+      - eval_time: 7m
+        alertname: RaftmqStateDiffers
+        exp_alerts:
+          - exp_labels: {severity: critical, job: j, instance: x}
+            exp_annotations:
+              summary: "The state of x differs from that of its peers, or was rebuilt."
+              runbook: docs/runbooks.md#raftmqstatediffers
+          - exp_labels: {severity: critical, job: j, instance: y}
+            exp_annotations:
+              summary: "The state of y differs from that of its peers, or was rebuilt."
+              runbook: docs/runbooks.md#raftmqstatediffers
+  - interval: 1m
+    input_series:
       - {series: 'raftmq_unreadable_messages_total{job="j", instance="x"}', values: '0x5 1x5'}
     alert_rule_test:
       - {eval_time: 5m, alertname: RaftmqUnreadableMessages, exp_alerts: []}
