@@ -324,6 +324,12 @@ fn no_acknowledged_message_is_lost_while_topics_are_deleted_and_groups_go_down()
     broker_groups.a.run(0);
     second.extend(send_to_both("third"));
     wait_for("the mirror has copied the rest", || is_mirrored(&second));
+    drop(site);
+    // What the consumer group of the mirror has read would count as consumed.
+    let groups = names(&broker_groups.a.ok("group list"), "name");
+    for name in groups.iter().filter(|name| name.starts_with("RAFTMQ_MIRROR_")) {
+        broker_groups.a.ok(&format!("group delete {name}"));
+    }
 
     // A group that is drained is not empty before everything in it is consumed.
     let left = || -> Value {
@@ -332,7 +338,7 @@ fn no_acknowledged_message_is_lost_while_topics_are_deleted_and_groups_go_down()
             serde_json::from_slice(&output.stdout).ok()
         })
     };
-    wait_for("the mirror has committed its offsets", || {
+    wait_for("all messages count as unconsumed", || {
         (left()["unconsumed_count"] == 6).then_some(())
     });
     for (topic, sent) in [("archive", first), ("orders", second)] {

@@ -211,7 +211,7 @@ pub fn frame_length(bytes: &[u8]) -> Result<usize, FrameError> {
     };
     let body_bytes = u32_at(header, 8) as usize;
     let is_possible = header[7] <= 3
-        && u32_at(header, 12) <= 1
+        && u32_at(header, 12) <= u32::from(SEALS | ORIGIN)
         // Another one can follow.
         && u64_at(header, 24) < u64::MAX;
     let plausible = header[4..6] == FRAME_MAGIC
