@@ -79,8 +79,8 @@ pub(super) async fn interrupted(
         }
         let delay = Duration::from_millis(field.random.random_range(0..DELAY_MS_MAX));
         let is_late = field.random.random_bool(INSTALLED_SHARE);
-        // The first sender is killed at once: finding the leader takes time, and a small snapshot arrives within a second.
-        let waits = !hits.is_empty() || !matches!(interruption, Interruption::Sender);
+        // The first transfer is interrupted at once, because a small snapshot arrives within a second.
+        let waits = !hits.is_empty();
         if waits && is_late {
             transfer.arrived().await;
         } else if waits {
