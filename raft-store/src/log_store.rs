@@ -192,7 +192,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.log.vote().map(types::from_vote_record))
+        Ok(self.log.vote().map(types::vote_from_wire))
     }
 }
 
@@ -211,7 +211,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        let vote = types::vote_record(vote);
+        let vote = types::vote_to_wire(vote);
         self.log.store_vote(vote).await?;
         tracing::debug!(
             term = vote.term,

@@ -93,6 +93,11 @@ impl Manifest<'_> {
         first.is_some_and(|segment| segment.state() == State::Remote)
     }
 
+    /// Returns whether the loss of any of `entries` was accepted.
+    pub(crate) fn has_loss_in(self, entries: Range<u64>) -> bool {
+        self.next_lost(entries.start).is_some_and(|lost| lost.start < entries.end)
+    }
+
     /// Returns the accepted loss that includes the entry at `index`, or else the first later one.
     pub fn next_lost(self, index: u64) -> Option<Range<u64>> {
         let mut found = None;

@@ -19,13 +19,15 @@ use prost::Message;
 use raftmq_proto::raftmq as wire;
 
 use crate::commit_log::LogPosition;
-use crate::commit_log::VoteRecord;
 use crate::commit_log::format;
 use crate::commit_log::format::Frame;
 use crate::commit_log::format::FrameKind;
 
 /// Number of a node within its group. Given once, never again.
 pub type NodeId = u64;
+
+/// A member of the group. Its `node_id` is set only on the wire; in memory, the membership's key is the id.
+pub type Node = wire::MemberNode;
 
 openraft::declare_raft_types!(
     /// One leader per term, bodies as shared bytes.
@@ -84,44 +86,19 @@ impl fmt::Display for Body {
 #[derive(Debug)]
 pub struct Reply(pub Option<Box<dyn Any + Send + Sync>>);
 
-/// A member of the group.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Node {
-    /// `host:port` of the peer port.
-    pub peer_address: String,
-    /// `host:port` that clients dial.
-    pub client_address: String,
-    /// First port for classic clients; 0 without one.
-    pub remoting_port: u32,
-    /// Drawn at random when the node's volume was first used; tells a lost disk from a restart.
-    pub volume_id: String,
-    /// An operator wants it out of the group: the leader removes it.
-    pub leaving: bool,
-    /// The node that leaves when this one has caught up. 0: none.
-    pub replaces: NodeId,
-    /// The highest that it has; the lowest one of all members is that of the group.
-    pub feature_level: u32,
-    /// The version of its program when its feature level was put on record.
-    pub version: String,
-    /// The last recorded [`crate::commit_log::Identity::epoch`] of its volume.
-    pub epoch: u64,
+/// Returns whether both records name the same volume at the same addresses.
+pub(crate) fn is_same_place(one: &Node, other: &Node) -> bool {
+    one.peer_address == other.peer_address
+        && one.client_address == other.client_address
+        && one.remoting_port == other.remoting_port
+        && one.volume_id == other.volume_id
 }
 
-impl Node {
-    /// Whether `other` is the same volume at the same addresses.
-    pub(crate) fn is_same_place(&self, other: &Self) -> bool {
-        self.peer_address == other.peer_address
-            && self.client_address == other.client_address
-            && self.remoting_port == other.remoting_port
-            && self.volume_id == other.volume_id
-    }
-
-    /// Whether this record of a member still says what the member says of itself.
-    pub(crate) fn is_up_to_date(&self, now: &Self) -> bool {
-        self.is_same_place(now)
-            && self.feature_level == now.feature_level
-            && self.epoch >= now.epoch
-    }
+/// Returns whether the `recorded` member matches its `current` description of itself.
+pub(crate) fn is_up_to_date(recorded: &Node, current: &Node) -> bool {
+    is_same_place(recorded, current)
+        && recorded.feature_level == current.feature_level
+        && recorded.epoch >= current.epoch
 }
 
 impl From<wire::LogId> for LogPosition {
@@ -146,21 +123,6 @@ pub(crate) fn position(id: &LogId) -> LogPosition {
 
 pub(crate) fn from_position(position: LogPosition) -> LogId {
     log_id(position.term, position.index)
-}
-
-pub(crate) fn vote_record(vote: &Vote) -> VoteRecord {
-    VoteRecord {
-        term: vote.leader_id.term,
-        node_id: vote.leader_id.voted_for,
-        committed: vote.committed,
-    }
-}
-
-pub(crate) fn from_vote_record(record: VoteRecord) -> Vote {
-    Vote {
-        leader_id: LeaderId { term: record.term, voted_for: record.node_id },
-        committed: record.committed,
-    }
 }
 
 pub(crate) fn entry_frame(entry: &Entry) -> (LogPosition, Bytes) {
@@ -207,45 +169,17 @@ pub(crate) fn membership_to_wire(membership: &Membership) -> wire::Membership {
         .iter()
         .map(|voters| wire::VoterSet { node_ids: voters.iter().copied().collect() })
         .collect();
-    let nodes = membership
-        .nodes()
-        .map(|(node_id, node)| wire::MemberNode {
-            node_id: *node_id,
-            peer_address: node.peer_address.clone(),
-            client_address: node.client_address.clone(),
-            remoting_port: node.remoting_port,
-            volume_id: node.volume_id.clone(),
-            leaving: node.leaving,
-            replaces: node.replaces,
-            feature_level: node.feature_level,
-            version: node.version.clone(),
-            epoch: node.epoch,
-        })
-        .collect();
+    let nodes =
+        membership.nodes().map(|(id, node)| Node { node_id: *id, ..node.clone() }).collect();
     wire::Membership { configs, nodes }
 }
 
 pub(crate) fn membership_from_wire(membership: wire::Membership) -> io::Result<Membership> {
     let configs: Vec<BTreeSet<u64>> =
         membership.configs.into_iter().map(|set| set.node_ids.into_iter().collect()).collect();
-    let nodes: BTreeMap<u64, Node> = membership
-        .nodes
-        .into_iter()
-        .map(|node| {
-            let value = Node {
-                peer_address: node.peer_address,
-                client_address: node.client_address,
-                remoting_port: node.remoting_port,
-                volume_id: node.volume_id,
-                leaving: node.leaving,
-                replaces: node.replaces,
-                feature_level: node.feature_level,
-                version: node.version,
-                epoch: node.epoch,
-            };
-            (node.node_id, value)
-        })
-        .collect();
+    let nodes =
+        membership.nodes.into_iter().map(|node| (node.node_id, Node { node_id: 0, ..node }));
+    let nodes: BTreeMap<u64, Node> = nodes.collect();
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
     }
@@ -275,16 +209,13 @@ pub(crate) fn log_id_from_wire(id: wire::LogId) -> LogId {
 }
 
 pub(crate) fn vote_to_wire(vote: &Vote) -> wire::Vote {
-    let record = vote_record(vote);
-    wire::Vote { term: record.term, node_id: record.node_id, committed: record.committed }
+    let LeaderId { term, voted_for } = vote.leader_id;
+    wire::Vote { term, node_id: voted_for, committed: vote.committed }
 }
 
 pub(crate) fn vote_from_wire(vote: wire::Vote) -> Vote {
-    from_vote_record(VoteRecord {
-        term: vote.term,
-        node_id: vote.node_id,
-        committed: vote.committed,
-    })
+    let leader_id = LeaderId { term: vote.term, voted_for: vote.node_id };
+    Vote { leader_id, committed: vote.committed }
 }
 
 #[cfg(test)]

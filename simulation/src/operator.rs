@@ -111,6 +111,12 @@ impl Operator {
         }
     }
 
+    /// Returns the leader's handle once the group is healthy, or `None` after [`SETTLE`].
+    async fn settled_leader(&self) -> Option<RaftHandle> {
+        settled(&self.cluster, SETTLE).await.then_some(())?;
+        self.cluster.leading().map(|(_, broker)| broker.raft())
+    }
+
     async fn back_up(&self, node_id: u64) -> anyhow::Result<()> {
         let backup = self.request(Some(node_id), |broker| read_backup(broker.raft())).await?;
         trace::note(format_args!("node {node_id} has supplied a backup of {:?}", backup.entries));
@@ -162,8 +168,7 @@ impl Operator {
     /// Corrupts every copy of one entry on the disks, and accepts the loss if no other copy exists.
     pub async fn lose_entry(&self) {
         let cluster = &self.cluster;
-        let leader = if settled(cluster, SETTLE).await { cluster.leading() } else { None };
-        let Some(raft) = leader.map(|(_, broker)| broker.raft()) else { return };
+        let Some(raft) = self.settled_leader().await else { return };
         let sealed = raft.log().closed_segments();
         let Some(index) =
             self.some_entry(raft.log().message_first()..sealed.last().map_or(0, |it| it.start))
@@ -228,8 +233,7 @@ impl Operator {
     /// Stops the group, and makes a new one from some of its disks and the object store.
     pub async fn recover(&self) {
         let cluster = &self.cluster;
-        let leader = if settled(cluster, SETTLE).await { cluster.leading() } else { None };
-        let Some(old_group) = leader.map(|(_, broker)| broker.raft().broker_group_id()) else {
+        let Some(old_group) = self.settled_leader().await.map(|raft| raft.broker_group_id()) else {
             return;
         };
         let first = cluster.any_id();
@@ -298,8 +302,7 @@ impl Operator {
     /// Wipes all disks, and restores the last backup.
     pub async fn restore(&self) {
         let cluster = &self.cluster;
-        let leader = if settled(cluster, SETTLE).await { cluster.leading() } else { None };
-        let Some(old_group) = leader.map(|(_, broker)| broker.raft().broker_group_id()) else {
+        let Some(old_group) = self.settled_leader().await.map(|raft| raft.broker_group_id()) else {
             return;
         };
         // A backup copies a wrong state if it is taken before the node has compared it.

@@ -258,11 +258,13 @@ impl Progress {
     /// The final inspection, once all activity has stopped.
     async fn inspect(&self) {
         self.cluster.checks.logs_match(self.cluster.ids());
+        // Retention keeps running, so contents are compared only between equal state hashes.
+        let mut contents_by_hash = BTreeMap::new();
         for node_id in self.cluster.ids() {
             let Some((process, broker)) = self.cluster.node(node_id) else { continue };
             let until = Instant::now() + REPAIR;
             loop {
-                let reader = broker.clone();
+                let (reader, hash) = (broker.clone(), broker.raft().applied().state_hash);
                 let contents = process.run(async move { reader.contents() });
                 let Ok(contents) = tokio::time::timeout(READ_MAX, contents).await else {
                     return trace::violation(format_args!(
@@ -273,6 +275,15 @@ impl Progress {
                 let is_whole = contents.iter().all(|message| message.body.is_ok());
                 if is_whole || Instant::now() >= until {
                     self.check_node(node_id, &contents);
+                    if hash == broker.raft().applied().state_hash {
+                        let (first, expected) =
+                            contents_by_hash.entry(hash).or_insert((node_id, contents.clone()));
+                        if *expected != contents {
+                            trace::violation(format_args!(
+                                "nodes {first} and {node_id} have equal state hashes and different messages"
+                            ));
+                        }
+                    }
                     break;
                 }
                 tokio::time::sleep(Duration::from_secs(5)).await;

@@ -199,6 +199,22 @@ fn a_corrupt_entry_that_was_never_applied_does_not_take_the_later_ones() {
 }
 
 #[test]
+fn a_shortened_log_without_any_state_needs_a_backup() {
+    let mut cluster = start(1, &SMALL_LOG);
+    wait_for("the log shrinks", || {
+        fill(&cluster, "orders");
+        (cluster.status_of(0)?["message_first_index"].as_u64() > Some(0)).then_some(())
+    });
+    cluster.nodes[0].stop();
+    let data = &cluster.nodes[0].dir;
+    for name in ["state", "snapshots"] {
+        std::fs::remove_dir_all(data.join(name)).unwrap();
+    }
+    let rejected = cluster.cli(&format!("cluster recover --data-dir {}", data.display()));
+    assert!(rejected.code() == 1 && rejected.err().contains("add a backup"), "{}", rejected.err());
+}
+
+#[test]
 fn corrupt_sources_complete_each_other() {
     let mut cluster = start(3, &[]);
     let (sent, place) = (messages(&cluster, "orders"), cluster.dir.path().join("backups"));

@@ -12,7 +12,8 @@
 //! | 16 | 8 | log index of the first frame |
 //! | 24 | 8 | hash of cluster and group name |
 //! | 32 | 8 | id of the group; 0 if it was not known yet |
-//! | 40 | 20 | zero |
+//! | 40 | 8 | 1 + the first index that a repair could not obtain; 0 if there is none |
+//! | 48 | 12 | zero |
 //! | 60 | 4 | CRC32C of bytes 0..60 |
 //!
 //! Magic, version and checksum keep their places in every version, so that an older program can tell a
@@ -297,12 +298,14 @@ pub(super) fn decode_checked_frame(bytes: &mut Bytes) -> Result<Frame, FrameErro
 }
 
 /// Who wrote a segment, and where it begins.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SegmentHeader {
     pub(crate) node_id: u64,
     pub(crate) first_index: u64,
     pub(crate) group_hash: u64,
     pub(crate) group_id: u64,
+    /// The first entry that the repair which wrote this file could not obtain.
+    pub(crate) first_missing: Option<u64>,
 }
 
 impl SegmentHeader {
@@ -322,6 +325,8 @@ impl SegmentHeader {
         bytes[16..24].copy_from_slice(&self.first_index.to_le_bytes());
         bytes[24..32].copy_from_slice(&self.group_hash.to_le_bytes());
         bytes[32..40].copy_from_slice(&self.group_id.to_le_bytes());
+        bytes[40..48]
+            .copy_from_slice(&self.first_missing.map_or(0, |index| index + 1).to_le_bytes());
         let checksum = crc32c::crc32c(&bytes[..60]);
         bytes[60..].copy_from_slice(&checksum.to_le_bytes());
         bytes
@@ -339,6 +344,7 @@ impl SegmentHeader {
             first_index: u64_at(bytes, 16),
             group_hash: u64_at(bytes, 24),
             group_id: u64_at(bytes, 32),
+            first_missing: u64_at(bytes, 40).checked_sub(1),
         })
     }
 }
@@ -502,7 +508,7 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(value)
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
+pub(super) fn u64_at(bytes: &[u8], at: usize) -> u64 {
     let mut value = [0; 8];
     value.copy_from_slice(&bytes[at..at + 8]);
     u64::from_le_bytes(value)

@@ -111,11 +111,7 @@ impl Meta {
     }
 
     fn decode(bytes: &[u8; BYTES]) -> Self {
-        let number = |at: usize| {
-            let mut value = [0; 8];
-            value.copy_from_slice(&bytes[at..at + 8]);
-            u64::from_le_bytes(value)
-        };
+        let number = |at| super::format::u64_at(bytes, at);
         let flags = bytes[8];
         Self {
             vote: (flags & 1 != 0).then(|| VoteRecord {

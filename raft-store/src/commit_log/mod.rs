@@ -107,15 +107,7 @@ pub struct LogPosition {
 }
 
 /// A Raft vote as it is kept on disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct VoteRecord {
-    /// The term voted in.
-    pub term: u64,
-    /// The candidate voted for.
-    pub node_id: u64,
-    /// Whether a quorum granted it.
-    pub committed: bool,
-}
+pub type VoteRecord = raftmq_proto::raftmq::Vote;
 
 /// Who a node is. Lives in the same file as its vote, so that neither outlives the other.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -163,7 +155,7 @@ pub struct LogConfig {
 impl LogConfig {
     fn header(&self, first_index: u64, group_id: u64) -> SegmentHeader {
         let Self { node_id, group_hash, .. } = *self;
-        SegmentHeader { node_id, first_index, group_hash, group_id }
+        SegmentHeader { node_id, first_index, group_hash, group_id, first_missing: None }
     }
 }
 
@@ -923,9 +915,12 @@ mod tests {
             staged.fill(index, range.end).unwrap();
             staged.append(&log.read_range(index, index + 1, 0).unwrap()).unwrap();
         }
+        staged.mark_incomplete(lost).unwrap();
         log.insert(staged.finish().unwrap()).await.unwrap();
         drop(log);
         let log = open(directory.path());
+        assert_eq!(log.first_missing(range), Some(lost), "the repair resumes after a restart");
+        assert_eq!(log.first_missing(log.closed_segments()[0].clone()), None);
         for index in 0..ENTRIES {
             assert_eq!(
                 matches!(log.read(index), Err(ReadError::Corrupt { .. })),

@@ -162,6 +162,16 @@ impl CommitLog {
         None
     }
 
+    /// Returns the first index in `range` that needs a repair: a gap, or an entry that an earlier repair
+    /// could not obtain. It reads only headers and footers.
+    pub(crate) fn first_missing(&self, range: Range<u64>) -> Option<u64> {
+        let marked = || {
+            let (_, segment) = self.shared.segment_of(range.start).ok()??;
+            recovery::read_header(&segment.file).ok()?.ok()?.first_missing
+        };
+        self.first_gap(range.clone()).or_else(marked)
+    }
+
     /// Reads frames from a file even if they are in memory, for a scrub. See [`Self::read_range`].
     pub(crate) fn read_file(
         &self,

@@ -5,18 +5,19 @@ use std::path::Path;
 use std::path::PathBuf;
 
 use bytes::Bytes;
+use raftmq_env::fs::FileExt;
 
 use super::format::Frame;
 use super::format::SegmentHeader;
 use super::segment::Segment;
 
 /// A segment file that is being written. It has no footer until it is finished.
-pub(crate) struct StagedSegment(Segment);
+pub(crate) struct StagedSegment(Segment, SegmentHeader);
 
 impl StagedSegment {
     /// Creates the file in `directory`, replacing one with the same first index.
     pub(crate) fn create(directory: &Path, header: SegmentHeader) -> io::Result<Self> {
-        Segment::create(directory, header).map(Self)
+        Segment::create(directory, header).map(|segment| Self(segment, header))
     }
 
     /// Returns the index of the frame that must be appended next.
@@ -34,6 +35,12 @@ impl StagedSegment {
     pub(crate) fn fill(&self, end: u64, segment_end: u64) -> io::Result<()> {
         let placeholder = |index| Frame::placeholder(index, index + 1 == segment_end);
         (self.next_index()..end).try_for_each(|index| self.append(&[placeholder(index)]))
+    }
+
+    /// Records the first entry that no source supplied, so that the repair resumes after a restart.
+    pub(crate) fn mark_incomplete(&self, first_missing: u64) -> io::Result<()> {
+        let header = SegmentHeader { first_missing: Some(first_missing), ..self.1 };
+        self.0.file.write_all_at(&header.encode(), 0)
     }
 
     /// Writes the footer, makes the file durable, and returns its path.

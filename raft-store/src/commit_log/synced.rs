@@ -43,11 +43,7 @@ impl SyncedMark {
         if checksum.get(..4) != Some(&crc32c::crc32c(numbers).to_le_bytes()[..]) {
             return Ok(None);
         }
-        let number = |at: usize| {
-            let mut value = [0; 8];
-            value.copy_from_slice(&numbers[at..at + 8]);
-            u64::from_le_bytes(value)
-        };
+        let number = |at| super::format::u64_at(numbers, at);
         Ok(Some(Self { first_index: number(0), offset: number(8) }))
     }
 

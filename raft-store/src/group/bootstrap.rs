@@ -464,7 +464,7 @@ impl Member {
     fn is_settled(&self) -> bool {
         let metrics = self.server_metrics();
         let recorded = metrics.membership_config.membership().get_node(&self.config.node_id);
-        let is_recorded = recorded.is_some_and(|node| node.is_up_to_date(&self.own_node()));
+        let is_recorded = recorded.is_some_and(|node| types::is_up_to_date(node, &self.own_node()));
         self.may_vote() && is_recorded && self.is_in_touch()
     }
 

@@ -180,7 +180,7 @@ impl Member {
         match stored.membership().get_node(&request.node_id) {
             Some(known) if known.volume_id == request.volume_id => {
                 self.recognize(known, request).await?;
-                if leads && !known.is_up_to_date(&joining(request, known)) {
+                if leads && !types::is_up_to_date(known, &joining(request, known)) {
                     self.record(request).await?;
                 }
                 Ok(())
@@ -238,7 +238,7 @@ impl Member {
                 return Err(JoinError(Reason::NotNow, text));
             }
         }
-        if !place.is_same_place(&moved) {
+        if !types::is_same_place(&place, &moved) {
             tracing::info!(
                 node_id = request.node_id,
                 address = moved.peer_address,
@@ -729,7 +729,7 @@ async fn next_step(
     let moved = member.own_node();
     // One that is too old may lead until it applies the entry that ends it.
     let fits = feature_level::check(membership, own, &moved).is_ok();
-    (fits && !recorded.is_up_to_date(&moved)).then(|| {
+    (fits && !types::is_up_to_date(recorded, &moved)).then(|| {
         let moved = Node { leaving: recorded.leaving, replaces: recorded.replaces, ..moved };
         Step::Change("this node has moved, or has another version", set(own, moved))
     })

@@ -619,11 +619,10 @@ impl RaftHandle {
     /// loss has not been accepted.
     pub async fn unavailable_entries(&self) -> Vec<std::ops::Range<u64>> {
         let mut unavailable = self.member.segments.unavailable();
-        let count = unavailable.len();
-        if count == 0 {
+        if unavailable.is_empty() {
             return unavailable;
         }
-        let unaccepted = self.look_up(move |store| {
+        self.look_up(move |store| {
             let manifest = store.manifest();
             unavailable.retain(|it| {
                 let is_accepted = manifest
@@ -632,14 +631,8 @@ impl RaftHandle {
                 !is_accepted && it.end > manifest.first_index()
             });
             unavailable
-        });
-        let unaccepted = unaccepted.await;
-        if unaccepted.len() < count {
-            // The repairs that failed for these entries succeed now.
-            self.member.segments.objects.forget_read_failure();
-            self.member.segments.request_survey();
-        }
-        unaccepted
+        })
+        .await
     }
 
     /// The id of the group; 0 while this node belongs to none.

@@ -71,9 +71,9 @@ impl RaftHandle {
     }
 
     /// Lets Raft forget the entries before `index`, as far as a snapshot covers them and no reader needs
-    /// them. It waits at most `wait` for that snapshot. A node that `is_short` of room waits only for
+    /// them. It waits at most [`SNAPSHOT_WAIT`] for that snapshot. A node that `is_short` of room waits only for
     /// readers that are active.
-    async fn purge_before(&self, index: u64, wait: Duration, is_short: bool) -> Result<(), String> {
+    async fn purge_before(&self, index: u64, is_short: bool) -> Result<(), String> {
         let Member { log, snapshots, raft, .. } = &*self.member;
         let needed_from = || {
             let followers = if is_short { u64::MAX } else { self.member.needed_by_followers() };
@@ -82,7 +82,7 @@ impl RaftHandle {
         if log.raft_first() >= needed_from() {
             return Ok(());
         }
-        self.snapshot_of(needed_from().saturating_sub(1), wait).await?;
+        self.snapshot_of(needed_from().saturating_sub(1), SNAPSHOT_WAIT).await?;
         // A guard that is taken after this is on the newest snapshot, and so covered by this bound.
         let covered = self.member.metrics().snapshot.map_or(0, |id| id.index + 1);
         let end = covered.min(needed_from());
@@ -113,9 +113,7 @@ impl RaftHandle {
                 let end = manifest.first_local(first_file);
                 manifest.scan(first_file, |segment| {
                     let continues = segment.next_index < end;
-                    let is_intact = manifest
-                        .next_lost(segment.first_index)
-                        .is_none_or(|it| it.start >= segment.next_index);
+                    let is_intact = !manifest.has_loss_in(segment.first_index..segment.next_index);
                     if segment.state() == State::Remote && segment.next_index <= end && is_intact {
                         remote.push(segment);
                     }
@@ -137,8 +135,11 @@ impl RaftHandle {
     /// Raft cannot send an entry that no responding source has. Once it is purged, a follower that needs it gets a snapshot.
     async fn purge_past_gaps(&self) -> Result<(), String> {
         let raft_first = self.member.log.raft_first();
-        // This ends the repairs of entries that have expired or are lost.
-        self.unavailable_entries().await;
+        if self.unavailable_entries().await.len() < self.member.segments.unavailable().len() {
+            // Some entries have expired, or their loss was accepted, so their repairs succeed now.
+            self.member.segments.objects.forget_read_failure();
+            self.member.segments.request_survey();
+        }
         let unavailable = self.member.segments.missing_end();
         let end = self.look_up(move |store| {
             let mut end = raft_first.max(unavailable);
@@ -147,13 +148,13 @@ impl RaftHandle {
             }
             end
         });
-        self.purge_before(end.await.min(self.applied().next_index()), SNAPSHOT_WAIT, true).await
+        self.purge_before(end.await.min(self.applied().next_index()), true).await
     }
 
     async fn delete_files_before(&self, index: u64, is_short: bool) -> Result<(), String> {
         let Member { log, snapshots, config, .. } = &*self.member;
         if log.closed_segments().first().is_some_and(|oldest| oldest.end <= index) {
-            self.purge_before(index, SNAPSHOT_WAIT, is_short).await?;
+            self.purge_before(index, is_short).await?;
             log.delete_before(index.min(log.raft_first()))
                 .await
                 .map_err(|error| error.to_string())?;
@@ -221,7 +222,7 @@ impl Member {
         let directory = self.config.directory.clone();
         let space = task::spawn_blocking(move || fs::space(&directory)).await;
         if matches!(space, Ok(Ok(space)) if is_short(space, self.log.unflushed_bytes() as u64))
-            && let Some(leader) = self.directory.get(types::vote_record(&request.vote).node_id)
+            && let Some(leader) = self.directory.get(types::vote_to_wire(&request.vote).node_id)
             && let Err(error) = Box::pin(self.delete_like(&leader.peer_address)).await
         {
             tracing::warn!(error, "could not make room for the entries that this node lacks");

@@ -95,8 +95,7 @@ impl RaftHandle {
             let manifest = store.manifest();
             let segment = manifest.segment(index).filter(|it| it.state() == State::Remote)?;
             let last = *segment.objects.last()?;
-            let lost = manifest.next_lost(last.first_index);
-            lost.is_none_or(|it| it.start >= last.next_index).then_some(last)
+            (!manifest.has_loss_in(last.first_index..last.next_index)).then_some(last)
         });
         let last = last.await.filter(|last| last.group_id == self.broker_group_id());
         let Some(last) = last else { return Ok(false) };

@@ -289,7 +289,7 @@ impl Connection {
     /// Connects again if the peer has moved.
     fn client(&mut self) -> &mut RaftClient {
         if let Some(node) = self.network.directory.get(self.node_id)
-            && !node.is_same_place(&self.node)
+            && !types::is_same_place(&node, &self.node)
         {
             self.client = self.network.client(self.node_id, &node);
             self.node = node;
@@ -318,7 +318,7 @@ impl Connection {
         if pre_vote && response.granted {
             // The vote that follows needs this node's own vote, too.
             response.granted =
-                is_term_reserved(&self.network.log, types::vote_record(&rpc.vote).term).await;
+                is_term_reserved(&self.network.log, types::vote_to_wire(&rpc.vote).term).await;
         }
         let vote = types::vote_from_wire(response.vote.unwrap_or_default());
         let last_log_id = response.last_log_id.map(types::log_id_from_wire);
@@ -564,7 +564,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_commit_index_travels_with_entries_or_soon_alone() {
-        let vote = types::from_vote_record(VoteRecord { term: 1, node_id: 1, committed: true });
+        let vote = types::vote_from_wire(VoteRecord { term: 1, node_id: 1, committed: true });
         let (sender, input) = futures::channel::mpsc::unbounded();
         let send = |committed, entries| {
             let leader_commit = Some(types::log_id(1, committed));

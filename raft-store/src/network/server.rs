@@ -166,7 +166,7 @@ impl Peer for PeerService {
         let response = if message.pre_vote {
             let mut response = self.member.raft.pre_vote(request).await.map_err(internal)?;
             if response.vote_granted {
-                let term = types::vote_record(&vote).term;
+                let term = types::vote_to_wire(&vote).term;
                 response.vote_granted = is_term_reserved(&self.member.log, term).await;
             }
             response
@@ -195,7 +195,7 @@ impl Peer for PeerService {
         let message = verified(request.into_inner())?;
         let vote = believable(&self.member, message.from_leader)?;
         // Most leaders hand over because they are about to stop: the next one lets no other node stop now.
-        let leader = types::vote_record(&vote).node_id;
+        let leader = types::vote_to_wire(&vote).node_id;
         *self.member.stopping.lock() = Some((leader, raftmq_env::time::Instant::now()));
         let request = TransferLeaderRequest::<TypeConfig>::new(
             vote,
@@ -216,7 +216,7 @@ impl Peer for PeerService {
         let vote = believable(&self.member, offer.vote)?;
         let last_log_id = offer.last_log_id.map(types::log_id_from_wire);
         self.member.check_history(last_log_id.iter().map(types::position))?;
-        let own = self.member.log.vote().map(types::from_vote_record);
+        let own = self.member.log.vote().map(types::vote_from_wire);
         let vote = match own.filter(|own| *own > vote) {
             Some(higher) => types::vote_to_wire(&higher),
             None => self.member.install(vote, offer).await?,

@@ -196,12 +196,8 @@ impl LogWriter {
             file.fill(last.end.min(entries.start), last.end)?;
             file.finish()?;
         }
-        let header = SegmentHeader {
-            node_id: 0,
-            first_index: entries.start,
-            group_hash: 0,
-            group_id: self.group_id,
-        };
+        let (first_index, group_id) = (entries.start, self.group_id);
+        let header = SegmentHeader { first_index, group_id, ..SegmentHeader::default() };
         let (file, _) = match self.open.take() {
             Some(open) => self.open.insert(open),
             None => {

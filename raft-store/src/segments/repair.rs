@@ -173,7 +173,7 @@ impl Segments {
                 true
             });
             wanted.push((open.first_index..applied.next_index(), open.bytes));
-            let gap = |(entries, bytes)| Some((log.first_gap(entries)?, bytes));
+            let gap = |(entries, bytes)| Some((log.first_missing(entries)?, bytes));
             Vec::from_iter(wanted.into_iter().filter_map(gap))
         });
         let gaps: Vec<(u64, u64)> = gaps.await.unwrap_or_default();
@@ -238,8 +238,12 @@ impl Segments {
             self.copy(entries.clone(), &own, Some((&staged, segment_end))).await?;
         if missing.is_empty() || count > own.len() {
             let staged = Arc::into_inner(staged).expect("the writes have finished");
-            let finish =
-                move || staged.fill(entries.end, segment_end).and_then(|()| staged.finish());
+            let first_missing = missing.first().map(|missing| missing.entries.start);
+            let finish = move || {
+                staged.fill(entries.end, segment_end)?;
+                first_missing.map(|index| staged.mark_incomplete(index)).transpose()?;
+                staged.finish()
+            };
             self.log.insert(task::spawn_blocking(finish).await??).await?;
         }
         Ok(missing)
