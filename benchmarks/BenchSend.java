@@ -6,8 +6,11 @@ import org.apache.rocketmq.client.producer.DefaultMQProducer;
 import org.apache.rocketmq.common.message.Message;
 
 /**
- * Sends messages of 1 KiB from 64 threads with an official Java client, and prints how many were acknowledged a second.
- * {@code peers.py} runs it with: gRPC or remoting, the address, seconds to warm up, seconds to measure.
+ * Sends 1 KiB messages from 64 threads with an official Java client, and prints the number of
+ * acknowledged messages per second.
+ *
+ * <p>{@code peers.py} passes the protocol ({@code gRPC} or {@code remoting}), the address, the
+ * warm-up time in seconds and the measurement time in seconds.
  */
 public final class BenchSend {
     private static final String TOPIC = "bench";

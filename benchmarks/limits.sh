@@ -13,7 +13,7 @@ serial_test() {
 run_part() {
     case $1 in
     broker) serial_test --test nodes access:: flow:: lite:: neighbours:: remoting:: ;;
-    # These compare an operation on a small and on a large state, and contain their own limits.
+    # These tests compare an operation on a small and a large state, and assert their own limits.
     complexity)
         serial_test --bench complexity
         cargo_workspace test --lib -- --ignored nobody_holds_the_state_lock

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Three nodes take and give 200 messages a second for ten minutes. Fails if their memory still grows in the last five.
+# Runs three nodes at 200 messages/s, sent and received, for ten minutes. Fails if their memory
+# still grows during the last five minutes.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 

@@ -1,8 +1,8 @@
-"""Checks backups and tiered storage against an S3 server, and measures tiered storage. Takes about six minutes.
+"""Tests backups and tiered storage against an S3 server, and benchmarks tiered storage. Takes about six minutes.
 
-The argument is a build of raftmq with the feature object-store. The server is MinIO: $MINIO, or `minio` on the
-PATH. A proxy in this script makes the link to it slow, so that the link is the limit and not the processors.
-Exit code 1 means that a check failed. Figures never fail it, and only those of a release build are meaningful.
+The argument is a raftmq binary built with the `object-store` feature. The server is MinIO: $MINIO, or `minio` on the
+PATH. A proxy in this script throttles the link to MinIO, so that the link is the bottleneck instead of the CPU.
+The exit code is 1 if a check fails. Measurements never fail the run, and are only meaningful for a release build.
 """
 
 import contextlib
@@ -26,19 +26,19 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 MIB = 1 << 20
-# Each way, for all connections together.
+# The bandwidth and delay in each direction. All connections share the bandwidth.
 LINK_BYTES_PER_S, LINK_DELAY_S = 100_000_000 // 8, 0.01
 BODY, BACKLOG, SEGMENT = 16 << 10, 192 * MIB, 16 * MIB
-# The steady load: messages of 1 KiB.
+# The steady load, in 1 KiB messages per second, and the duration of each phase.
 RATE, SECONDS = 500, 5
-# How often quiet and loaded phases alternate. The table has the medians.
+# The number of pairs of quiet and loaded phases. The table reports the medians.
 ROUNDS = 3
 KEY, SECRET = "raftmq", os.urandom(16).hex()
 BACKUPS, TIER = "s3://bucket/backups", "s3://bucket/tier"
 
 
 class Link:
-    """One direction of the slow link."""
+    """One direction of the throttled link."""
 
     def __init__(self):
         self.lock, self.free_at, self.bytes = threading.Lock(), 0, 0
@@ -83,7 +83,7 @@ def proxy(listener):
 
 
 def free_ports():
-    """Below those of outgoing connections, which could take one while its server restarts."""
+    """Yields free ports below the ephemeral range, so that no outgoing connection takes one during a restart."""
     for port in range(20000 + os.getpid() % 9000, 32768):
         with contextlib.suppress(OSError):
             socket.create_server(("127.0.0.1", port)).close()
@@ -100,7 +100,7 @@ def request(port, path, method="GET", body=None, headers=None):
 
 
 def s3(method, path, query="", body=None):
-    """A signed request, through the slow link."""
+    """Sends a signed S3 request through the throttled link."""
     now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     headers = {"host": f"127.0.0.1:{LINK_PORT}", "x-amz-content-sha256": "UNSIGNED-PAYLOAD", "x-amz-date": now}
     names, scope = ";".join(headers), f"{now[:8]}/us-east-1/s3/aws4_request"
@@ -114,7 +114,7 @@ def s3(method, path, query="", body=None):
 
 
 def until(is_so, seconds=30):
-    """Whether it comes true in time."""
+    """Polls the condition, and returns whether it became true before the timeout."""
     end = time.monotonic() + seconds
     while time.monotonic() < end:
         with contextlib.suppress(OSError):
@@ -155,7 +155,7 @@ def minio():
 
 
 def brokers(nodes, *options):
-    """Starts a group. `nodes` has four ports for each name of a directory."""
+    """Starts a broker group. `nodes` maps each data directory name to its client, peer, admin and HTTP ports."""
     members = ",".join(f"{number}=127.0.0.1:{ports[1]}" for number, ports in enumerate(nodes.values(), 1))
     group = [start(
         RAFTMQ, "broker", f"--node-id={number}", f"--members={members}", f"--data-dir={TEMP / name}",
@@ -169,7 +169,7 @@ def brokers(nodes, *options):
 
 
 def attempt(*arguments, env=None):
-    """What a command prints, and its error if it fails."""
+    """Runs a raftmq command. Returns its output and its error message, which is empty on success."""
     process = start(RAFTMQ, *arguments, "--output=json", env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     printed, error = process.communicate(timeout=90)
     return printed, f"exit code {process.returncode}: {error.strip()}" if process.returncode else ""
@@ -187,7 +187,7 @@ def count(topic):
 
 
 def fill(topic, size):
-    """Sends about this many bytes at 16 MiB/s, or as fast as the group takes them."""
+    """Sends about `size` bytes at 16 MiB/s, or at the group's maximum rate if that is lower."""
     while size > 0:
         options = [f"--body-bytes={BODY}", "--rate=1024", "--concurrency=32", f"--seconds={max(size / BODY / 1024, 0.1)}"]
         size -= BODY * raftmq("bench", "send", f"--topic={topic}", "--warmup-seconds=0", *options)["messages"]
@@ -200,14 +200,14 @@ def steady(what, seconds=SECONDS):
 
 
 def latency(what, phases):
-    """A row with the medians of these results of `steady`, and with each p99."""
+    """Returns a table row with the medians of several `steady` results, and the p99 of each result."""
     rate, p50, p99 = (statistics.median(sent[name] for sent in phases) for name in ["messages_per_s", "p50_us", "p99_us"])
     each = ", ".join(f"{sent['p99_us'] / 1000:.1f}" for sent in phases)
     return f"sends {what}", f"{rate:,.0f}/s, p50 {p50 / 1000:.1f} ms, p99 {p99 / 1000:.1f} ms ({each})"
 
 
 def drain(topic, group, wanted, *options):
-    """Receives all messages, and returns the bytes of bodies a second."""
+    """Receives all messages, and returns the throughput in body bytes per second."""
     read = raftmq("bench", "receive", f"--topic={topic}", f"--group={group}", "--concurrency=8", "--seconds=60", *options)
     detail = f"{read['messages']} of {wanted}, errors: {read['errors_by_cause']}"
     check(f"the group {group} receives all of {topic}", read["messages"] == wanted, detail)
@@ -220,7 +220,7 @@ def metric(name):
 
 
 def local(files):
-    """Bytes of these files on the node that has most."""
+    """Returns the largest total size on any node of the files that match a glob pattern."""
     while True:
         with contextlib.suppress(FileNotFoundError):
             return max(sum(file.stat().st_size for file in (TEMP / name).glob(files)) for name in NODES)
@@ -233,9 +233,9 @@ def backups():
     first = raftmq("backup", "create", BACKUPS)
     whole, before = UP.bytes - before, UP.bytes
     load.result()
-    check("a large file goes up in parts", re.search(rb"<ETag>[^<]*-\d", s3("GET", "/bucket", "list-type=2")))
+    check("a large file uses a multipart upload", re.search(rb"<ETag>[^<]*-\d", s3("GET", "/bucket", "list-type=2")))
     second = raftmq("backup", "create", BACKUPS)
-    check("the second backup copies only what is new", UP.bytes - before < whole / 2, f"{UP.bytes - before} after {whole} bytes")
+    check("the second backup is incremental", UP.bytes - before < whole / 2, f"{UP.bytes - before} after {whole} bytes")
     names = [backup["name"] for backup in raftmq("backup", "list", BACKUPS)]
     check("list shows both backups", names == [first["name"], second["name"]])
     for name in names:
@@ -247,7 +247,7 @@ def backups():
     stop(*group)
     for verb in ["create", "list"]:
         _, error = attempt("backup", verb, BACKUPS, env={"AWS_SECRET_ACCESS_KEY": "wrong"})
-        check(f"{verb} with a wrong key names the refusal", re.search("403 Forbidden|SignatureDoesNotMatch", error), error)
+        check(f"{verb} with a wrong key reports the authentication error", re.search("403 Forbidden|SignatureDoesNotMatch", error), error)
 
 
 def outage(server):
@@ -256,14 +256,14 @@ def outage(server):
         return " ".join(node["trouble"] for group in status for node in group["members"])
 
     stop(server)
-    load = POOL.submit(steady, "while the store is away", 4)
+    load = POOL.submit(steady, "while the store is down", 4)
     receive = ["message", "receive", "backlog", "--group=outage"]
     _, error = attempt(*receive)
-    check("a receive of old messages fails, and names the store", f"old messages lie in {TIER}" in error, error)
+    check("receiving tiered messages fails, and the error names the store", f"in object store {TIER}" in error, error)
     check("cluster status names the store", until(lambda: TIER in troubles()), troubles())
     load.result()
     minio()
-    check("old messages come again when the store is back", until(lambda: not attempt(*receive)[1]))
+    check("tiered messages are readable after the store recovers", until(lambda: not attempt(*receive)[1]))
 
 
 def run():
@@ -278,25 +278,25 @@ def run():
     backups()
 
     fill("backlog", BACKLOG)
-    # Closes the last segment of the backlog. Together they keep the link busy in all rounds of uploads.
+    # Seals the last segment of the backlog, and adds enough data to keep the link busy in all upload rounds.
     fill("saved", 8 * SEGMENT)
     wanted, before = count("backlog"), local("log/*.log")
 
     def restart(*options):
-        """Empties the caches. Nothing is old enough to move, unless the options say so."""
+        """Restarts the group to empty its caches. No segment is old enough to upload unless `options` lower the age."""
         stop(*group)
         group[:] = brokers(NODES, f"--tier-to={TIER}", *options)
 
     quiet, loaded = [], []
     for number in range(ROUNDS):
         quiet.append(steady("without tiering"))
-        # As fast as from the store, so that both reads take the same processor time.
+        # Limits the local read to the link's speed, so that local and remote reads use the same CPU time.
         raftmq("group", "create", f"local-{number}", f"--receive-rate={LINK_BYTES_PER_S // BODY}")
         read = POOL.submit(drain, "backlog", f"local-{number}", wanted)
-        loaded.append(steady("beside a backlog read from the disk"))
+        loaded.append(steady("during a backlog read from the disk"))
         read.result()
     yield latency("without tiering", quiet)
-    yield latency("without tiering, beside a backlog read at the speed of the link", loaded)
+    yield latency("without tiering, during a backlog read at the speed of the link", loaded)
 
     quiet, loaded, speeds = [], [], []
     for _ in range(ROUNDS):
@@ -304,27 +304,27 @@ def run():
         quiet.append(steady("between uploads"))
         restart("--tier-after-ms=0")
         if not until(lambda: metric("raftmq_tier_written_bytes_total")):
-            sys.exit(f"nothing goes to the store: {attempt('cluster', 'status')}")
+            sys.exit(f"no segment was uploaded: {attempt('cluster', 'status')}")
         begin, first = time.monotonic(), UP.bytes
-        loaded.append(steady("beside uploads"))
+        loaded.append(steady("during uploads"))
         speeds.append((UP.bytes - first) / (time.monotonic() - begin))
     yield latency("between uploads", quiet)
-    yield latency("beside uploads", loaded)
+    yield latency("during uploads", loaded)
     upload = statistics.median(speeds)
     yield "upload, with reading each object back", f"{upload / MIB:.1f} MiB/s, {100 * upload / link:.0f} % of the link"
-    check("segments leave the disks", until(lambda: local("log/*.log") < 2 * SEGMENT, 90))
+    check("uploaded segments are deleted locally", until(lambda: local("log/*.log") < 2 * SEGMENT, 90))
     yield "log on the disk of a node, before and after", f"{before / MIB:.0f} MiB, {local('log/*.log') / MIB:.0f} MiB"
-    # A snapshot writes the tables to the disk.
+    # A snapshot flushes the state store to disk.
     for ports in NODES.values():
         raftmq("cluster", "snapshot", f"--admin=127.0.0.1:{ports[2]}")
     messages = sum(map(count, ["saved", "steady", "backlog"]))
-    yield f"tables on the disk of a node, with {messages:,} messages", f"{local('state/*/*.sst') / messages:.0f} bytes a message"
+    yield f"state store on the disk of a node, with {messages:,} messages", f"{local('state/*/*.sst') / messages:.0f} bytes per message"
 
     raftmq("backup", "create", BACKUPS, "--skip-tiered")
     verified = raftmq("backup", "verify", BACKUPS, f"--tier-to={TIER}")
-    check("verify finds the old messages", verified.get("tiered_objects") and not verified["unchecked_objects"], verified)
+    check("verify finds the tiered segments", verified.get("tiered_objects") and not verified["unchecked_objects"], verified)
     _, error = attempt("backup", "verify", BACKUPS, f"--tier-to={TIER}-other")
-    check("verify misses them in another place", "are missing in" in error, error)
+    check("verify reports missing segments at a wrong tier URL", "are missing from" in error, error)
     outage(server)
 
     quiet, loaded, speeds = [], [], []
@@ -332,12 +332,12 @@ def run():
         restart()
         quiet.append(steady("between reads from the store"))
         read = POOL.submit(drain, "backlog", f"remote-{number}", wanted)
-        loaded.append(steady("beside a backlog read from the store"))
+        loaded.append(steady("during a backlog read from the store"))
         speeds.append(read.result())
         fetched = metric("raftmq_tier_read_bytes_total")
         check("the backlog came from the store", fetched >= wanted * BODY, f"{fetched / MIB:.0f} MiB fetched")
     yield latency("between reads from the store", quiet)
-    yield latency("beside a backlog read from the store", loaded)
+    yield latency("during a backlog read from the store", loaded)
     speed = statistics.median(speeds)
     yield (
         f"backlog of {wanted * BODY / MIB:.0f} MiB in messages of {BODY >> 10} KiB, read from the store",
@@ -349,12 +349,12 @@ if len(sys.argv) != 2:
     sys.exit(__doc__)
 RAFTMQ, MINIO = Path(sys.argv[1]).resolve(), shutil.which(os.environ.get("MINIO", "minio"))
 if not MINIO:
-    sys.exit("MinIO is missing: install minio-server from conda-forge, and put it on the PATH or name it in MINIO")
+    sys.exit("MinIO is missing: install minio-server from conda-forge, and put it on the PATH or set MINIO to its path")
 BEGUN, PORTS, UP, DOWN, POOL = time.monotonic(), free_ports(), Link(), Link(), ThreadPoolExecutor()
 MINIO_PORT, LINK_PORT = next(PORTS), next(PORTS)
 NODES = {f"node-{number}": [next(PORTS) for _ in range(4)] for number in [1, 2, 3]}
 TEMP = Path(tempfile.mkdtemp(prefix="raftmq-object-store-"))
-# Nothing else is passed on: settings of the user could lead to a real bucket.
+# No other variables are inherited, because the user's settings could point to a real bucket.
 ENV = {
     "PATH": os.environ["PATH"], "HOME": str(TEMP), "TMPDIR": str(TEMP), "RUST_LOG": os.environ.get("RUST_LOG", "error"),
     "AWS_ENDPOINT": f"http://127.0.0.1:{LINK_PORT}", "AWS_ALLOW_HTTP": "true", "AWS_REGION": "us-east-1",
@@ -366,7 +366,7 @@ ENV = {
 BROKER_ERRORS = subprocess.Popen(["grep", "--line-buffered", "-v", " audit: "], stdin=subprocess.PIPE, stdout=sys.stderr).stdin
 processes, failures, rows = [], [], []
 signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))
-signal.signal(signal.SIGALRM, lambda *_: sys.exit("not done after twelve minutes"))
+signal.signal(signal.SIGALRM, lambda *_: sys.exit("timed out after twelve minutes"))
 signal.alarm(720)
 try:
     thread(proxy, socket.create_server(("127.0.0.1", LINK_PORT)))

@@ -1,9 +1,9 @@
-"""Measures sends to Apache RocketMQ and to RaftMQ, one after the other with the same clients.
+"""Benchmarks sends to Apache RocketMQ and to RaftMQ, sequentially and with the same clients.
 
-Writes two tables into docs/performance.md, and latency against load into docs/latency.svg.
+Writes two tables to docs/performance.md, and a plot of latency against throughput to docs/latency.svg.
 
-Each row of the first table is the median of three rounds of BENCH_SECONDS (default 5). Each Java client is measured
-once, for three times as long. With OLD=path/to/raftmq, three nodes of that program are measured, too.
+Each row of the first table is the median of three rounds of BENCH_SECONDS (default: 5). Each Java client is measured
+once, for three times as long. With OLD=path/to/raftmq, a three-node group of that binary is also measured.
 """
 
 import contextlib
@@ -23,9 +23,9 @@ SECONDS = os.environ.get("BENCH_SECONDS", "5")
 PORT = os.environ.get("BENCH_PORT", "9081")
 IN_FLIGHT = [1, 16, 64, 256]
 ROUNDS = 3
-# On two cores, Java takes minutes to compile what it uses most.
+# On two cores, the JVM takes minutes to JIT-compile its hot paths.
 WARM_UP_S = 180
-# What starts each, and how many times as fast as the first one it is to be at each number in flight.
+# Each server's start command, and its target speedup over the first server at each IN_FLIGHT level.
 SERVERS = {
     "RocketMQ, one broker, no fsync": ("debug/chaos rocketmq --runs", None),
     "RocketMQ, three brokers, fsync": ("debug/chaos rocketmq --replicas --runs", None),
@@ -34,16 +34,16 @@ SERVERS = {
 }
 if OLD := os.environ.get("OLD"):
     SERVERS["RaftMQ, three nodes, before"] = (f"{Path(OLD).resolve()} dev --nodes 3 --port {PORT} --data-dir", None)
-# Also measured with the official Java clients. The second is to be at least as fast as the first.
+# The servers that are also measured with the official Java clients. The second should be at least as fast as the first.
 WITH_JAVA = ["RocketMQ, one broker, no fsync", "RaftMQ, three nodes"]
 JAVA_WARM_UP_S = 45
 
 
 def used(pid):
-    """Processor time in microseconds, context switches and bytes written to disk, of a process and its children."""
+    """Returns the CPU microseconds, context switches and bytes written to disk of a process and its children."""
     total = [0, 0, int(re.search(r"write_bytes: (\d+)", Path(f"/proc/{pid}/io").read_text())[1])]
     for task in Path(f"/proc/{pid}/task").iterdir():
-        # A thread may end meanwhile.
+        # The thread may exit while it is being read.
         with contextlib.suppress(OSError):
             total[0] += int((task / "schedstat").read_text().split()[0]) / 1000
             total[1] += sum(map(int, re.findall(r"ctxt_switches:\s*(\d+)", (task / "status").read_text())))
@@ -53,7 +53,7 @@ def used(pid):
 
 
 def segments():
-    """TCP segments with data that the whole machine has sent. On loopback, each write to a socket is one."""
+    """Returns the number of TCP data segments that the machine has sent. On loopback, each socket write is one."""
     names, values = (line.split() for line in Path("/proc/net/netstat").read_text().splitlines()[:2])
     return int(values[names.index("TCPOrigDataSent")])
 
@@ -76,7 +76,7 @@ def send(endpoint, in_flight):
 def warm_up(endpoint):
     started = time.monotonic()
     while time.monotonic() < started + WARM_UP_S:
-        # A proxy that has just started may be too slow for the first call.
+        # The first request to a newly started proxy may time out.
         with contextlib.suppress(subprocess.CalledProcessError):
             rate = send(endpoint, 16)["messages_per_s"]
             print(f"warming up for {time.monotonic() - started:.0f} s: {rate:,.0f}/s", file=sys.stderr)
@@ -91,17 +91,17 @@ def one_round(pid, endpoint, in_flight):
 
 
 def measure(name):
-    """A round for each number in flight, and the rate of the Java client for each protocol."""
+    """Returns the median round for each IN_FLIGHT level, and the Java client's rate for each protocol."""
     print(f"measuring {name}", file=sys.stderr)
     command, _ = SERVERS[name]
     program, *options = command.split()
     with tempfile.TemporaryDirectory() as directory:
         server = subprocess.Popen([PROGRAMS / program, *options, directory], stdout=subprocess.PIPE, text=True)
         try:
-            # It says where clients connect as soon as they can.
+            # The server prints its client address when it is ready.
             endpoint = next(filter(None, (re.search(r"127\.0\.0\.1:\d+", line) for line in server.stdout)), None)
             if not endpoint:
-                sys.exit(f"{command}: did not start")
+                sys.exit(f"{command}: failed to start")
             addresses = {"gRPC": endpoint[0], "remoting": endpoint[0]}
             if "rocketmq" in command:
                 addresses["remoting"] = json.loads(Path(directory, "proxy.conf").read_text())["namesrvAddr"]
@@ -147,7 +147,7 @@ def java_table(java):
 
 
 def plot(measured):
-    """A line for each server: p50 upwards, from 0.1 ms to 1 s; messages a second to the right."""
+    """Yields an SVG with one line per server: p50 latency (0.1 ms to 1 s, logarithmic) against messages per second."""
     width, height, left = 800, 400, 60
     rate_max = max(sent["messages_per_s"] for line in measured.values() for sent in line)
 
@@ -183,7 +183,7 @@ def main():
     (ROOT / "docs/latency.svg").write_text("\n".join(plot(measured)) + "\n")
     page = ROOT / "docs/performance.md"
     picture = "![p50 of sends against messages a second, with 1, 16, 64 and 256 requests at a time](latency.svg)"
-    # In place of what the last run left between the text of the section and the next one.
+    # Replaces the previous results, which lie between the section's first paragraph and the next heading.
     section = re.compile(r"(\n## Beside Apache RocketMQ\n\n.*?\n\n).*?(?=## )", re.DOTALL)
     page.write_text(section.sub(lambda found: f"{found[1]}{text}\n\n{picture}\n\n", page.read_text(), count=1))
 

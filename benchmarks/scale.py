@@ -1,8 +1,8 @@
 """Measures small sends under background load, and writes the tables into docs/performance.md.
 
-Arguments are names of rows (`raftmq bench scale --help`), large-log or replaced-node: then only these are measured, and
-printed. Each has new brokers of the release build on loopback, one with the load and one without. SCALE_OPTIONS are
-further options of `raftmq bench scale`.
+The optional arguments are row names (see `raftmq bench scale --help`), `large-log` or `replaced-node`. With arguments,
+only those rows are measured, and the results are only printed. Each row starts fresh release brokers on loopback, one
+with the background load and one without. SCALE_OPTIONS holds extra options for `raftmq bench scale`.
 """
 
 import contextlib
@@ -21,10 +21,10 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 RAFTMQ = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "release" / "raftmq"
 OPTIONS = shlex.split(os.environ.get("SCALE_OPTIONS", ""))
-# First ports of the brokers without and with background load; a node has four, ten above those of the one before.
+# The base ports of the brokers without and with background load. Node N uses four ports from base + 10 * N.
 ALONE = int(os.environ.get("BENCH_PORT", "9081"))
 BESIDE = ALONE + 100
-# Those of one string share their brokers: scrapes, snapshots and trims meet the topics and groups of the consumers.
+# Rows in one string share their brokers, so that scrapes, snapshots and trims cover the consumers' topics and groups.
 ROWS = [
     "nothing", "topics", "groups", "consumers scrapes snapshots trims", "restarts", "backlog catch-up",
     "in-flight", "slow-reader", "dead-member", "poisoned-group", "dead-node", "large-log", "replaced-node",
@@ -36,7 +36,7 @@ BROKER_ERRORS = subprocess.Popen(["grep", "--line-buffered", "-v", " audit: "], 
 
 
 def start(directory, port, node, count, options):
-    """The process of a node that knows the first `count` nodes of its group."""
+    """Starts a broker whose member list contains the first `count` nodes, and returns its process."""
     def address(node, part):
         return f"127.0.0.1:{port + 10 * node + part}"
 
@@ -51,7 +51,7 @@ def start(directory, port, node, count, options):
 
 @contextlib.contextmanager
 def brokers(port, count, options):
-    """A broker group that has a leader: its processes, all of which are killed at the end, and its directory."""
+    """Starts a broker group and waits for a leader. Yields its processes and directory, and kills them on exit."""
     with tempfile.TemporaryDirectory() as directory:
         processes = [start(directory, port, node, count, options) for node in range(count)]
         try:
@@ -76,7 +76,7 @@ def wait_until_ready(port, page="/readyz"):
 
 
 def bench(*arguments):
-    """What `raftmq bench` prints about the brokers with background load."""
+    """Runs `raftmq bench` against the brokers with background load, and returns its JSON results."""
     command = [RAFTMQ, "bench", *arguments, f"--endpoint=127.0.0.1:{BESIDE}", "--output=json"]
     printed = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=900).stdout
     print(printed, end="", file=sys.stderr)
@@ -84,7 +84,7 @@ def bench(*arguments):
 
 
 def restart(processes, directory, options):
-    """How long a node that was stopped takes until it serves again."""
+    """Restarts the first node, and returns the seconds from its start until it is ready."""
     processes[0].terminate()
     processes[0].wait()
     begin = time.monotonic()
@@ -95,14 +95,14 @@ def restart(processes, directory, options):
 
 def measure(rows):
     count = 3 if rows == "dead-node" else 1
-    # Retention looks every 30 s, which is longer than a turn.
+    # The default retention interval of 30 s is longer than a measurement phase.
     options = ["--retention-interval-ms=500"] if "trims" in rows else []
     with brokers(ALONE, count, options), brokers(BESIDE, count, options) as (processes, directory):
         if rows == "dead-node":
             processes[-1].kill()
-        # A broker with 100,000 topics or groups creates no more by itself.
+        # A broker with 100,000 topics or groups no longer creates any automatically.
         subprocess.run([RAFTMQ, "topic", "create", "scale", f"--admin=127.0.0.1:{BESIDE + 2}"], check=True, stdout=sys.stderr)
-        # The clients restart within one turn, which is then 10 s.
+        # The clients restart within one measurement phase, which these options extend to 10 s.
         turns = ["--seconds=4.75", "--rounds=3"] if rows == "restarts" and not OPTIONS else []
         measured = bench(
             "scale", *rows.split(), *turns, *OPTIONS, f"--alone=127.0.0.1:{ALONE}", f"--pid={processes[0].pid}",
@@ -116,12 +116,12 @@ def measure(rows):
             backlog = ["--topic=scale-backlog", "--seconds=3"]
             for _ in range(3):
                 yield from bench("send", *backlog, "--concurrency=32", "--body-bytes=100", "--messages-per-request=32")
-                # Each caller waits for its acknowledgement half of the time, so about 32 receive at once.
+                # Each consumer spends half of its time acknowledging, so about 32 receives are in flight.
                 yield from bench("receive", *backlog, "--concurrency=64", "--group=scale-backlog")
 
 
 def large_log():
-    """How long a node with 100 GiB of log takes to start."""
+    """Measures the startup time of a node with 100 GiB of log."""
     options = ["--segment-bytes=65536"]
     with brokers(BESIDE, 1, options) as (processes, directory):
         while len(segments := sorted(Path(directory, "0", "log").glob("*.log"))) < 1610:
@@ -129,7 +129,7 @@ def large_log():
         subprocess.run([RAFTMQ, "cluster", "snapshot", f"--admin=127.0.0.1:{BESIDE + 2}"], check=True)
         processes[0].terminate()
         processes[0].wait()
-        # A start does not read closed segments: holes make them as large as others are.
+        # Startup does not read sealed segments, so they can be extended to the normal size as sparse files.
         for segment in segments[:-10]:
             os.truncate(segment, 64 << 20)
         seconds = restart(processes, directory, options)
@@ -137,7 +137,7 @@ def large_log():
 
 
 def replaced_node():
-    """How long a new node takes to get the place of another one, while as much is sent as the group takes."""
+    """Measures the time to replace a node while the group is saturated with sends."""
     with brokers(BESIDE, 3, []) as (processes, directory):
         bench("send", "--topic=large", "--body-bytes=100000", "--concurrency=32", "--seconds=20")
         processes.append(subprocess.Popen(
@@ -159,21 +159,21 @@ def readable(name):
 
 
 def backlog_rate(lines, verb):
-    """Messages a second; 0 if that was not measured."""
+    """Returns the median rate in messages per second, or 0 if it was not measured."""
     rates = [row["messages_per_s"] for row in lines if row.get("bench") == verb]
     return statistics.median(rates) if rates else 0
 
 
 def missed(lines):
-    """What is not as docs/performance.md wants it."""
+    """Yields a message for each target in docs/performance.md that was missed."""
     for row in lines:
         if "beside" in row:
             if row["rate_ratio"] < 0.85:
-                yield f"less than 85 % of the sends beside {row['beside']}"
+                yield f"send rate below 85 % of the baseline with {row['beside']}"
             if row["p99_ratio"] > 2:
-                yield f"more than twice the p99 beside {row['beside']}"
+                yield f"p99 above twice the baseline with {row['beside']}"
             if row["errors"] or row["slow_applies"]:
-                yield f"{row['errors']} failed sends and {row['slow_applies']} slow applies beside {row['beside']}"
+                yield f"{row['errors']} failed sends and {row['slow_applies']} slow applies with {row['beside']}"
         if row.get("seconds", 0) > row.get("target", float("inf")):
             yield f"{row['what']} takes more than {row['target']} s"
     if backlog_rate(lines, "receive") < backlog_rate(lines, "send"):
@@ -207,7 +207,7 @@ def tables(lines):
 
 wanted, lines, failures = set(sys.argv[1:]), [], []
 if unknown := wanted.difference(" ".join(ROWS).split()):
-    sys.exit(f"no such rows: {' '.join(unknown)}; there are {' '.join(ROWS)}")
+    sys.exit(f"unknown rows: {' '.join(unknown)}; expected any of: {' '.join(ROWS)}")
 for rows in ROWS:
     if not wanted or wanted & set(rows.split()):
         try:
@@ -221,7 +221,7 @@ if failures:
     sys.exit("\n".join(failures))
 if not wanted:
     page = ROOT / "docs" / "performance.md"
-    # Up to the next heading.
+    # Replaces the previous tables, up to the next heading.
     page.write_text(re.sub(r"\| beside .*?\n(?=\n#)", lambda _: text, page.read_text(), flags=re.DOTALL))
 if misses := list(missed(lines)):
     sys.exit("\n".join(misses))

@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
-# Runs a fixed set of measurements and writes their table into docs/performance.md.
+# Runs the throughput benchmarks and writes the results to docs/performance.md.
 #
-# Every figure of ours stands beside the ceiling of the same run on the same machine: the echo server
-# (same gRPC stack, stores nothing) and the disk. Only ratios mean something elsewhere. Everything runs
-# on loopback, for BENCH_SECONDS (default 8) each, three rounds; the table has the medians.
+# Each result is compared with baselines from the same run: an echo server (the same gRPC stack,
+# without storage) and the raw disk. Only the ratios are comparable across machines. Each
+# measurement runs on loopback for BENCH_SECONDS (default: 8). The table reports the median of three
+# rounds.
 #
-# With OLD=path/to/raftmq each round measures that program, too, with the same generator, and both tables are printed.
+# With OLD=path/to/raftmq, each round also measures that binary with the same load generator, and
+# both tables are printed.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -22,18 +24,19 @@ stop_all() {
 }
 trap 'stop_all; rm -rf "$all"' EXIT
 
-send() { # endpoint, further options
+send() { # ENDPOINT OPTION...
     local endpoint=$1
     shift
     "$new" bench send --endpoint "$endpoint" --topic bench --output json "$@"
 }
 
-# Processor time of all threads of a process, in nanoseconds: short wake-ups escape the tick counters.
+# Prints the CPU time of all threads of a process in nanoseconds. It reads schedstat because the
+# tick counters miss short wake-ups.
 processor_ns() { cat "/proc/$1"/task/*/schedstat | awk '{ ns += $1 } END { printf "%.0f", ns }'; }
 
 written_bytes() { awk '/^write_bytes/ { print $2 }' "/proc/$1/io"; }
 
-start_group() { # number of nodes
+start_group() { # NODE_COUNT
     "$raftmq" dev --nodes "$1" --port "$port" --data-dir "$work/data-$1" >"$work/dev.log" 2>&1 &
     pids+=($!)
     export RAFTMQ_ADMIN=127.0.0.1:$((port + 102)),127.0.0.1:$((port + 202)),127.0.0.1:$((port + 302))
@@ -91,7 +94,7 @@ for side in $turns; do
         "$new" bench end-to-end --endpoint "127.0.0.1:$port" --topic steady --group steady --rate 1000 \
             --seconds "$seconds" --output json >>"$work/steady-$nodes.json"
         if [ ! -e "$work/idle.json" ] && [ "$nodes" = 3 ]; then
-            # An idle cluster after all that: memory, and processor time over ten seconds.
+            # Measures the idle cluster after the load: memory, and CPU time over ten seconds.
             pid=${pids[-1]}
             sleep 20
             before=$(processor_ns "$pid")
@@ -113,7 +116,7 @@ if [ -n "${OLD:-}" ]; then
     done
 fi
 
-# What stands below the table was measured by hand, and stays.
+# The sections after the generated tables are preserved.
 {
     python3 benchmarks/throughput_table.py "$work"
     echo

@@ -2,7 +2,7 @@
 # Maintains a copy of the source with injected bugs in target/planted (docs/planted-bugs.md).
 #
 #   planted-bugs.sh chaos [BUG...]   each bug must fail its drill
-#   planted-bugs.sh simulation       the simulation must find each bug that it can show
+#   planted-bugs.sh simulation       the simulation must find each bug that it can trigger
 #   planted-bugs.sh edit             creates the copy; hunks that do not apply go to .rej files
 #   planted-bugs.sh save             writes the changes in the copy back to the patch
 

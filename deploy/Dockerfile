@@ -1,6 +1,6 @@
-# What deploy/image.sh makes, for those who have a builder:
+# Builds the image that deploy/image.sh assembles:
 #   docker build -f deploy/Dockerfile -t raftmq:latest .
-# Not built in this project's tests: those machines have no registry to take the base image from.
+# The project's tests do not build this file, because the test machines cannot pull the base image.
 FROM rust:1-bookworm AS build
 RUN apt-get update \
     && apt-get install -y --no-install-recommends libclang-dev python3 ca-certificates
@@ -13,7 +13,7 @@ RUN cargo build --release --locked -p raftmq --features "$FEATURES" \
 
 FROM scratch
 COPY --from=build /image /
-# A number: Kubernetes checks runAsNonRoot only against numbers.
+# The user is numeric because Kubernetes can verify runAsNonRoot only for numeric users.
 USER 10001:10001
 WORKDIR /data
 ENTRYPOINT ["/usr/bin/raftmq"]

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Renders the chart with $HELM: check_chart.py check|write DIRECTORY
+"""Renders and checks the chart with $HELM: check_chart.py check|write DIRECTORY
 
-Makes sure that wrong values are refused, and that a new group restarts nobody. DIRECTORY gets what each profile renders.
-`write` also makes deploy/kubernetes/ anew, which `check` compares.
+Checks that invalid values are rejected, and that adding a broker group restarts no existing pod. The rendered profiles
+are written to DIRECTORY. `check` compares deploy/kubernetes/ with the rendered chart, and `write` regenerates it.
 """
 
 import json
@@ -15,21 +15,21 @@ import sys
 import yaml
 
 HERE = pathlib.Path(__file__).parent
-# `go install` makes a helm that does not know for which Kubernetes it is.
+# A helm binary built by `go install` has no default Kubernetes version.
 RENDER = [os.environ["HELM"], "template", "raftmq", HERE / "helm", "--namespace=raftmq", "--kube-version=1.28.0"]
 DEV = HERE / "helm/profiles/dev.yaml"
-# What the refusal says. Each version of helm words differently what the schema refuses.
+# The part of the schema validation error that all Helm versions have in common.
 SCHEMA = "the specifications of the schema"
 WRONG = [
     ({"broker": {"nodes": 2}}, SCHEMA),
     ({"broker": {"node": 3}}, SCHEMA),
     ({"broker": {"env": {"RAFTMQ_RETENTION_MS": 3600000}}}, SCHEMA),
-    ({"broker": {"env": {"RAFTMQ_NODE_ID": "1"}}}, "env has RAFTMQ_NODE_ID"),
-    ({"groups": {"broker-1": {}}}, "the name of a group is broker- and letters"),
+    ({"broker": {"env": {"RAFTMQ_NODE_ID": "1"}}}, "env must not set RAFTMQ_NODE_ID"),
+    ({"groups": {"broker-1": {}}}, "invalid group name broker-1"),
     ({"groups": {"broker-" + 52 * "x": {}}}, "choose a shorter name"),
     ({"spread": "zone"}, SCHEMA),
-    ({"security": {"tls": False}}, "security.users needs security.tls"),
-    ({"external": {"access": "nodePorts"}}, "external.access needs external.domain"),
+    ({"security": {"tls": False}}, "security.users requires security.tls"),
+    ({"external": {"access": "nodePorts"}}, "external.access requires external.domain"),
     ({"external": {"access": "nodePorts", "domain": "a"}, "groups": {"broker-b": {}}}, "have the same node ports"),
 ]
 
@@ -48,34 +48,34 @@ def main():
         if what == "write":
             plain.write_text(without_sources(rendered))
         elif objects(plain.read_text()) != objects(rendered):
-            sys.exit(f"{plain} is not what the chart renders: run {HERE}/check.sh write")
+            sys.exit(f"{plain} differs from the rendered chart; run {HERE}/check.sh write")
 
     one = objects(render("--show-only=templates/broker.yaml"))
     two = objects(render("--show-only=templates/broker.yaml", "--set=groups.broker-b.nodes=3"))
     changed = [name for name, found in one.items() if two.get(name) != found]
     if changed or len(two) != 2 * len(one):
-        sys.exit(f"a second group changes {changed}")
+        sys.exit(f"adding a second group changes {changed}")
 
     probe = one["StatefulSet", "raftmq-broker"]["spec"]["template"]["spec"]["containers"][0]["startupProbe"]
     if probe["periodSeconds"] * probe["failureThreshold"] < 7 * 86400:
-        sys.exit("the startup probe ends a broker that is still copying its data from another one")
+        sys.exit("the startup probe would kill a broker that is still copying data from a peer")
 
     if any(kind == "Deployment" for kind, _ in objects((directory / "prod.yaml").read_text())):
-        sys.exit("an upgrade restarts name servers at once: they belong in one StatefulSet")
+        sys.exit("an upgrade would restart all name servers at once; put them in one StatefulSet")
 
-    for name in ("prod.yaml", "nodePorts.yaml"):  # With own certificates, and with those of cert-manager.
+    for name in ("prod.yaml", "nodePorts.yaml"):  # User-provided and cert-manager certificates.
         pod = objects((directory / name).read_text())["StatefulSet", "raftmq-namesrv"]["spec"]["template"]["spec"]
         if "items" not in pod["volumes"][0]["projected"]["sources"][0]["secret"] or "first-user" in json.dumps(pod):
-            sys.exit("name servers get the secret key of the first user")
+            sys.exit("name servers must not mount the secret key of the first user")
 
     in_zones = objects((directory / "prod-zones.yaml").read_text())["StatefulSet", "raftmq-broker"]
     if in_zones["spec"]["template"]["spec"]["topologySpreadConstraints"][0].get("minDomains") != 3:
-        sys.exit("with prod-zones.yaml, one of two zones gets a majority of the nodes")
+        sys.exit("with prod-zones.yaml, a two-zone cluster would put a quorum of the nodes in one zone")
 
     for values, expected in WRONG:
         refused = run("--values=-", input=json.dumps(values))
         if refused.returncode == 0 or expected not in refused.stderr:
-            sys.exit(f"{values} is not refused with {expected!r}: {refused.stderr}")
+            sys.exit(f"{values} was not rejected with {expected!r}: {refused.stderr}")
 
 
 def run(*options, **more):
@@ -95,7 +95,7 @@ def objects(text):
 
 
 def without_sources(rendered):
-    """The files of a chart as one writes them: Helm names the template before each object, and puts its head last."""
+    """Removes Helm's "# Source:" lines, and moves the file's header comment, which Helm prints last, to the top."""
     parts = [part.strip() + "\n" for part in re.split("^---\n# Source: .*\n", rendered, flags=re.MULTILINE)]
     return "---\n".join(sorted(filter(str.strip, parts), key=lambda part: yaml.safe_load(part) is not None))
 

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# image.sh BINARY DIRECTORY: makes the root filesystem of the image: the raftmq binary, the shared
-# libraries it needs from this machine, a shell for hooks and kubectl exec, and a list of all that (sbom.py).
-#
-# Libraries always match, since they are those that the binary was built with. deploy/Dockerfile runs this in a
-# builder. Start it with: entry point /usr/bin/raftmq, any user but root. Only /data is written to.
+# image.sh BINARY DIRECTORY: builds the root filesystem of the image in DIRECTORY. It contains the
+# raftmq binary, its shared libraries, a shell for hooks and kubectl exec, and an SBOM (sbom.py).
+# The libraries are copied from the build machine, so they always match the binary.
+# deploy/Dockerfile runs this script in its build stage. Run the image with the entry point
+# /usr/bin/raftmq as any non-root user. The broker writes only to /data.
 set -euo pipefail
 
 if [ $# -ne 2 ] || [ ! -x "$1" ]; then
@@ -14,11 +14,11 @@ here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 binary=$1 root=$2
 uid=10001
 
-# A file left over from an earlier binary would stay in the image unnoticed.
+# Starts from an empty directory, so that no file of an earlier build remains in the image.
 rm -rf "$root"
 mkdir -p "$root"/{usr/bin,etc,tmp,data}
 ln -s usr/bin "$root/bin"
-# For any user: some clusters choose one themselves.
+# World-writable, because some clusters assign an arbitrary user id.
 chmod 1777 "$root"/{tmp,data}
 
 install -m 755 "$binary" "$root/usr/bin/raftmq"
@@ -26,17 +26,17 @@ install -m 755 "$(readlink -f "$(command -v dash || command -v sh)")" "$root/usr
 
 "$here/libraries.sh" "$root" "$root/usr/bin/raftmq" "$root/usr/bin/sh"
 
-# The resolver of the C library reads these; "files" and "dns" are built into it.
+# The C library's resolver reads these files. The "files" and "dns" sources are built in.
 echo "hosts: files dns" > "$root/etc/nsswitch.conf"
 printf 'root:x:0:0:root:/:/usr/sbin/nologin\nraftmq:x:%s:%s:raftmq:/data:/bin/sh\n' $uid $uid \
     > "$root/etc/passwd"
 printf 'root:x:0:\nraftmq:x:%s:\n' $uid > "$root/etc/group"
-# Nothing else calls out to servers of others.
+# Only the object store client connects to external servers and needs public CA certificates.
 if [[ ${FEATURES:-} == *object-store* ]]; then
     install -D -m 644 /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/ca-certificates.crt"
 fi
 "$here/sbom.py" "$root/usr/share/sbom/raftmq.cdx.json" "$root"
 
-# Proves that no library is missing; only root can change the root directory.
+# Verifies that no library is missing. chroot requires root.
 if [ "$(id -u)" -eq 0 ]; then chroot --userspec=12345:0 "$root" /usr/bin/raftmq --version; fi
 du -sh "$root" | sed 's/^/image: /'

@@ -1,13 +1,14 @@
 #!/usr/bin/env bash
-# k8s-test.sh: does what README.md says with the chart in a real Kubernetes, under load from official clients (k8s_load.py).
-# Each part installs the chart anew, with certificates and users. Needs root and the one-node Kubernetes in $K8S_LAB
-# (default: ../shared/k8s beside the checkout). Exit code 3: it cannot run here.
+# k8s-test.sh: runs the procedures of README.md against the chart on a real Kubernetes cluster,
+# under load from official clients (k8s_load.py). Each part installs the chart from scratch, with
+# TLS and users. It needs root and the single-node cluster in $K8S_LAB (default: ../shared/k8s,
+# relative to the checkout). Exit code 3 means that a prerequisite is missing.
 #
-#   PARTS=    which functions part_* to run, such as "install scale" (default: all)
-#   BINARY=   a release binary (default: the one that cargo built)
-#   OLD=      the binary of the version before, for the part "upgrade"
-#   HELM=     helm, if it is not in PATH
-#   KEEP=1    after a failure, leave the cluster and the clients' logs as they are
+#   PARTS=    the part_* functions to run, such as "install scale" (default: all)
+#   BINARY=   a release binary (default: built with Cargo)
+#   OLD=      the binary of the previous version, for the part "upgrade"
+#   HELM=     the path of helm, if it is not in PATH
+#   KEEP=1    after a failure, keep the cluster and the client logs
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
@@ -17,7 +18,7 @@ binary=$(realpath -m "${BINARY:-$target/release/raftmq}")
 parts=${PARTS:-install kill restart upgrade addresses balancer scale volume drain groups disks}
 domain=mq.example.com
 
-# helm test passes, also as another user than the image's. A second group restarts nobody.
+# `helm test` passes with a user id other than the image's. Adding a second group restarts no pod.
 part_install() {
     install --set userId=1000680000
     helm test raftmq --timeout 5m > /dev/null
@@ -27,11 +28,11 @@ part_install() {
     before=$(processes)
     change --set groups.broker-b.nodes=3
     settle
-    helm test raftmq --timeout 5m --logs | grep 'gave back'
+    helm test raftmq --timeout 5m --logs | grep 'delivered the test message'
     same "pods and their restarts" "$before" "$(processes | grep -v broker-b)"
 }
 
-# The leader goes in two ways that leave clients no time to move.
+# Stops the leader in two ways, neither of which gives clients time to move to another node.
 part_kill() {
     install
     start_load
@@ -42,18 +43,18 @@ part_kill() {
         container=$(container "$pod")
         note "$way of the leader, $pod"
         case $way in
-            # Even this pod has the time to hand over. A killed process has not.
+            # A deleted pod still has time to transfer leadership, but a killed process does not.
             *grace) k delete pod "$pod" --grace-period=1 ;;
             *) ctr_ task kill --signal SIGKILL "$container" ;;
         esac > /dev/null
         await "$pod is back" is_back "$pod" "$container"
-        [ "$(leader)" != "$old" ] || fail "node $old still leads"
+        [ "$(leader)" != "$old" ] || fail "node $old is still the leader"
         pause_for_routes
     done
     end_load fifo
 }
 
-# A name server goes, and all brokers restart.
+# Deletes a name server pod and restarts all brokers.
 part_restart() {
     install
     start_load
@@ -66,7 +67,7 @@ part_restart() {
         "$(raftmq topic describe java-normal --output json | json 'sum(queue["max_offset"] for queue in it["queues"])')"
 }
 
-# From OLD to this version and back, at the feature level of OLD.
+# Upgrades from OLD to this version and rolls back, at the feature level of OLD.
 part_upgrade() {
     [ -n "$old_binary" ] || { note "SKIPPED: set OLD=path/to/raftmq"; return; }
     local level next
@@ -84,7 +85,7 @@ part_upgrade() {
     end_load
 }
 
-# Clients outside, and an address for each node. The leader's pod goes.
+# Deletes the leader's pod while external clients connect through one load balancer per node.
 part_addresses() {
     install --set "external.access=loadBalancers,external.domain=$domain"
     start_load "raftmq-namesrv.$domain" 9876
@@ -93,7 +94,7 @@ part_addresses() {
     end_load
 }
 
-# Clients outside, and one address for all nodes. The leader's pod goes.
+# Deletes the leader's pod while external clients connect through one shared load balancer.
 part_balancer() {
     install --set "external.access=oneLoadBalancer,external.domain=$domain"
     start_load "raftmq-broker.$domain" 10911
@@ -122,7 +123,8 @@ part_scale() {
     end_load
 }
 
-# A node loses its volume. As the leader, it then has everything for a new consumer group.
+# A node loses its volume. After it recovers and becomes leader, it serves the earlier messages to a
+# new consumer group.
 part_volume() {
     install
     start_load
@@ -132,7 +134,7 @@ part_volume() {
     container=$(container raftmq-broker-2) volume=$(volume)
     k delete pvc/data-raftmq-broker-2 pod/raftmq-broker-2 --wait=false
     await "raftmq-broker-2 is back" is_back raftmq-broker-2 "$container"
-    [ "$(volume)" != "$volume" ] || fail "it has its old volume"
+    [ "$(volume)" != "$volume" ] || fail "raftmq-broker-2 still has its old volume"
     same voters "1 2 3" "$(voters)"
     raftmq cluster transfer-leader --to 2
     raftmq group create late > /dev/null
@@ -140,7 +142,8 @@ part_volume() {
     end_load
 }
 
-# There is no other machine, so the pods that went first stay pending, and their budgets must refuse all other evictions.
+# Drains the only machine. The first evicted pods stay pending, so the disruption budgets must block
+# all further evictions.
 part_drain() {
     install
     start_load
@@ -159,7 +162,7 @@ part_drain() {
     end_load
 }
 
-# One group, three, two. The group that goes is the first, which has the topics of type fifo.
+# Scales from one broker group to three, then removes the first group, which hosts the FIFO topics.
 part_groups() {
     install
     start_load
@@ -169,7 +172,8 @@ part_groups() {
     for group in broker-b broker-c; do
         for client in $clients; do await "$client sends to $group" has_messages "$client-normal" "$group"; done
     done
-    # The gRPC client for Go goes on sending to a group that is being drained, and can hang when it is gone: docs/scaling.md.
+    # The Go gRPC client keeps sending to a draining group, and can hang after the group is removed
+    # (docs/scaling.md).
     touch stop-go-normal
     timeout 10m kubectl --namespace "$namespace" exec raftmq-broker-1 -- raftmq cluster drain-group broker-a
     touch stop-go-fifo
@@ -179,7 +183,8 @@ part_groups() {
     end_load
 }
 
-# Each node has a disk of its own that writes 1 MiB/s. N groups must store at least 0.8 N times as much as one.
+# Each node has a dedicated disk limited to 1 MiB/s of writes. N groups must reach at least 0.8 * N
+# times the throughput of one group.
 part_disks() {
     local count=0 group node one rate
     for node in 1 2 3; do make_disk "broker-a-$node"; done
@@ -196,8 +201,8 @@ part_disks() {
         k exec raftmq-broker-1 -- raftmq bench send --body-bytes 16384 --concurrency $((count * 32)) \
             --warmup-seconds 10 --seconds 30 --output json | tee bench.out
         rate=$(json 'round(it["messages_per_s"])' < bench.out)
-        note "$count groups: $rate sends a second"
-        [ $((rate * 10)) -ge $((${one:=$rate} * count * 8)) ] || fail "that is too few"
+        note "$count groups: $rate sends/s"
+        [ $((rate * 10)) -ge $((${one:=$rate} * count * 8)) ] || fail "throughput is below 0.8 * $count times the throughput of one group"
     done
 }
 
@@ -224,14 +229,14 @@ processes() {
     k get pods --selector 'app.kubernetes.io/component!=test' \
         --output 'custom-columns=:metadata.name,:metadata.uid,:status.containerStatuses[0].restartCount' | tr -s ' '
 }
-# Clients ask for routes every 30 s, and nothing tells when they have.
+# Clients refresh their routes every 30 s, and the refresh cannot be observed.
 pause_for_routes() { sleep 35; }
 
-# await WHAT COMMAND...
+# await DESCRIPTION COMMAND...: retries the command for up to 300 s until it succeeds.
 await() {
     local deadline=$((SECONDS + 300))
     until "${@:2}" &> await.out; do
-        [ $SECONDS -lt $deadline ] || fail "waited in vain until $1: $(cat await.out)"
+        [ $SECONDS -lt $deadline ] || fail "timed out waiting until $1: $(cat await.out)"
         sleep 1
     done
 }
@@ -241,7 +246,7 @@ load_image() {
     "$lab/load-image.sh" "$work/image" "$2" --entrypoint /usr/bin/raftmq --user 10001
 }
 
-# As in README.md, but all pods fit on one small machine.
+# Installs the chart as README.md describes, with requests low enough for one small machine.
 install() {
     kubectl create namespace "$namespace" > /dev/null
     undo+=(uninstall)
@@ -253,7 +258,8 @@ install() {
     settle
 }
 
-# The last pods of a group would wait for the others in vain.
+# Deletes the pods with a short grace period, because the last pods of a group would otherwise wait
+# for their peers until the drain timeout.
 uninstall() {
     k delete statefulsets --all --cascade=orphan
     k delete pods --all --grace-period=1
@@ -270,7 +276,7 @@ settle() {
     note "all pods are ready"
 }
 
-# limit_writes POD: needs cgroup v1.
+# limit_writes POD: limits the pod's disk writes to 1 MiB/s. Needs cgroup v1.
 limit_writes() {
     local pid cgroup
     pid=$(pid "$1")
@@ -278,13 +284,13 @@ limit_writes() {
     echo "$(stat --format %Hd:%Ld "/proc/$pid/root/data") 1048576" > "$cgroup/blkio.throttle.write_bps_device"
 }
 
-# A volume on a loop device of its own.
+# make_disk NAME: creates a PersistentVolume on a dedicated loop device.
 make_disk() {
     mkdir "$1"
     truncate --size 4G "$1.img"
     mkfs.ext4 -q -E lazy_itable_init=0,lazy_journal_init=0 "$1.img"
     mount -o loop "$1.img" "$1"
-    # After the pods are gone.
+    # Undo steps run in reverse order, so this step runs after the pods are deleted.
     undo=("umount $PWD/$1; kubectl delete pv $namespace-$1" "${undo[@]}")
     kubectl create --filename - > /dev/null << YAML
 apiVersion: v1
@@ -299,10 +305,12 @@ spec:
 YAML
 }
 
-# start_load [EXTERNAL_NAME CLASSIC_PORT]: the clients run from this machine's files, in the network of an idle pod.
+# start_load [EXTERNAL_NAME CLASSIC_PORT]: starts the clients from the host's file system, in the
+# network namespace of an idle pod.
 #
-# With a name, they are outside. The cluster IP of each Service of type LoadBalancer stands in for its external address,
-# kube-proxy for the load balancer, and a hosts file for external-dns. A firewall refuses all other addresses, and so DNS too.
+# With EXTERNAL_NAME, the clients act as external clients. The cluster IP of each LoadBalancer
+# Service replaces its external address, kube-proxy replaces the load balancer, and a hosts file
+# replaces external-dns. A firewall rejects all other addresses, including the DNS server.
 start_load() {
     local host=${1:-raftmq-namesrv.$namespace.svc} pid
     k exec raftmq-broker-1 -- sh -ec "
@@ -331,22 +339,23 @@ start_load() {
         kill -0 $load 2> /dev/null || fail "the clients did not start"
         sleep 1
     done
-    note "clients send and receive"
+    note "the clients are running"
 }
 
-# end_load [TOPICS]: where sends may have failed.
+# end_load [TOPICS]: stops the clients and checks their results. TOPICS is a regular expression for
+# the topics on which sends may fail.
 end_load() {
     echo "${1:-none}" > stopping
     mv stopping stop
     local code=0
     wait $load || code=$?
     tail -n +2 load.out
-    [ $code = 0 ] || fail "the clients saw a fault"
+    [ $code = 0 ] || fail "the clients detected a failure"
 }
 
 end_part() {
     local code=$? step
-    # The load, if it still runs. Its drivers end with it.
+    # Stops the load generator if it is still running. Its client drivers exit with it.
     jobs -pr | xargs --no-run-if-empty kill
     if [ $code != 0 ]; then
         tail -n 20 load.err 2> /dev/null | cut -c 1-500 || true
@@ -358,7 +367,7 @@ end_part() {
 }
 
 finish() {
-    if [ $? != 0 ] && [ -n "${KEEP:-}" ]; then note "kept: the cluster, and $work"; return; fi
+    if [ $? != 0 ] && [ -n "${KEEP:-}" ]; then note "kept the cluster and $work"; return; fi
     if [ -n "$started_lab" ]; then "$lab/down.sh" > /dev/null; fi
     rm -rf "$work"
 }
@@ -366,8 +375,8 @@ finish() {
 cannot() { echo "k8s-test cannot run here: $*" >&2; exit 3; }
 
 main() {
-    [ "$(id -u)" -eq 0 ] || cannot "it needs root, to start a Kubernetes"
-    [ -x "$lab/up.sh" ] || cannot "no one-node Kubernetes in $lab (set K8S_LAB)"
+    [ "$(id -u)" -eq 0 ] || cannot "starting Kubernetes requires root"
+    [ -x "$lab/up.sh" ] || cannot "no single-node Kubernetes cluster in $lab (set K8S_LAB)"
     # In a subshell, because common.sh changes the directory.
     (
         source "$here/../scripts/common.sh"
@@ -375,15 +384,15 @@ main() {
         [ -n "${BINARY:-}" ] || build_release
         build_client_drivers
     )
-    [ -x "$binary" ] || cannot "there is no program $binary"
-    for part in $parts; do declare -F "part_$part" > /dev/null || cannot "there is no part $part"; done
-    # KUBECONFIG, PATH, K8S_NODE, and ctr_ for the lab's containers.
+    [ -x "$binary" ] || cannot "$binary is not an executable"
+    for part in $parts; do declare -F "part_$part" > /dev/null || cannot "unknown part $part"; done
+    # Defines KUBECONFIG, PATH, K8S_NODE, and ctr_, which manages the cluster's containers.
     # shellcheck source=/dev/null
     . "$lab/env.sh"
-    type -P "${HELM:-helm}" > /dev/null || cannot "it needs helm (set HELM)"
+    type -P "${HELM:-helm}" > /dev/null || cannot "helm is missing (set HELM)"
 
     clients="java go classic-java classic-go" old_binary=${OLD:+$(realpath "$OLD")} target=$(realpath "$target")
-    # A tag for each run: pods with the image of an earlier run would prove nothing.
+    # The image tag is unique per run, so that no pod runs the image of an earlier run.
     work=$(mktemp -d) image=raftmq:test-$$-$(date +%s) started_lab=
     trap finish EXIT
     if ! kubectl get --raw /readyz &> /dev/null; then

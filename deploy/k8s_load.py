@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""The load of k8s-test.sh: k8s_load.py DRIVERS GRPC_ADDRESS CLASSIC_ADDRESS SECRET_KEY
+"""The load generator of k8s-test.sh: k8s_load.py DRIVERS GRPC_ADDRESS CLASSIC_ADDRESS SECRET_KEY
 
-Official Java and Go clients of both protocols send and receive, each in a topic of type normal and in one of type fifo.
-Prints "running" when each has received from both, and sends until the file "stop" exists; "stop-TOPIC" ends one producer early.
-A send that fails is repeated, as an application would.
+The official Java and Go clients of both protocols each send to and receive from a normal topic and a FIFO topic.
+The script prints "running" once every client has received from both topics, and sends until the file "stop" exists.
+The file "stop-TOPIC" stops one producer early. Failed sends are retried, as an application would do.
 
-Exits with 1 if a message is lost or out of order, or a send failed. "stop" holds a regular expression for the topics where sends
-may fail: some go through one node only ("Clients" in README.md).
+Exits with 1 if a message is lost or out of order, or if a send failed. "stop" contains a regular expression for the
+topics on which sends may fail, because some sends can use only one node (see "Clients" in README.md).
 """
 
 import itertools
@@ -24,12 +24,12 @@ DRIVER = pathlib.Path(__file__).resolve().parent.parent / "chaos-tests/clients/d
 CLIENTS = ["java", "go", "classic-java", "classic-go"]
 PAUSE_SECONDS = 0.25
 MESSAGE_GROUPS = 4
-# What was in flight at a node that died comes again after its invisible time, and classic clients ask for routes every 30 s.
+# Covers the invisible time of messages in flight on a failed node, and the 30 s route refresh of remoting clients.
 WAIT_SECONDS = 180
 
 
 def faults(sent, received, ordered):
-    """What is wrong with the numbers received, if 0 to `sent` - 1 were sent. A message may come again.
+    """Returns the loss and ordering errors in `received`, given that 0 to `sent` - 1 were sent. Duplicates are allowed.
 
     >>> faults(5, [1, 0, 4, 0, 2, 3], ordered=True)
     []
@@ -50,7 +50,7 @@ def faults(sent, received, ordered):
 
 
 class Driver:
-    """A process with one official client: chaos-tests/clients/README.md."""
+    """A process that runs one official client. See chaos-tests/clients/README.md."""
 
     def __init__(self, client, drivers):
         os.makedirs(client, exist_ok=True)
@@ -79,7 +79,7 @@ class Driver:
 
 
 class Flow(threading.Thread):
-    """A producer and a consumer of one topic. It sends a number until that succeeds, and then the next."""
+    """A producer and a consumer of one topic. The producer retries each sequence number until the send succeeds."""
 
     def __init__(self, driver, client, kind, connection):
         super().__init__(daemon=True)
@@ -98,7 +98,7 @@ class Flow(threading.Thread):
             key, begin = str(self.sent % MESSAGE_GROUPS), time.time()
             order = {} if not self.ordered else {"how": "select", "key": key} if self.classic else {"message_group": key}
             while error := self.driver.do("send", id=f"{self.topic}-producer", topic=self.topic, bodies=[str(self.sent)], **order):
-                # The first send does not count: Java loads its classes meanwhile, which can take longer than it waits.
+                # Failures of the first send are ignored, because Java class loading can exceed the timeout.
                 if self.sent:
                     self.errors.append(error)
                 self.pause_after(error)
@@ -128,9 +128,9 @@ def main():
     for client in CLIENTS:
         driver = Driver(client, drivers)
         address = classic if client.startswith("classic") else grpc
-        if client == "classic-go":  # Without this, it refuses a host name.
+        if client == "classic-go":  # This client accepts a host name only in a URL.
             address = f"http://{address}"
-        # The time-out is for classic clients: "Clients" in README.md.
+        # The timeout is for remoting clients. See "Clients" in README.md.
         connection = {"name_server": address, "access_key": "app", "secret_key": secret_key, "timeout_ms": 10_000}
         for kind in ("normal", "fifo"):
             flow = Flow(driver, client, kind, connection)
@@ -139,7 +139,7 @@ def main():
             if not wait_for(lambda: flow.sent):
                 sys.exit(f"{flow.topic} cannot send")
     if not wait_for(lambda: all(flow.received for flow in flows)):
-        sys.exit(f"nothing came from {[flow.topic for flow in flows if not flow.received]}")
+        sys.exit(f"no message was received from {[flow.topic for flow in flows if not flow.received]}")
     print("running", flush=True)
     while not os.path.exists("stop"):
         time.sleep(0.5)
@@ -148,7 +148,7 @@ def main():
     wrong, may_fail = [], pathlib.Path("stop").read_text().strip()
     for flow in flows:
         print(f"{flow.topic:20} sent {flow.sent:5}, failed {len(flow.errors):3}, longest {flow.longest:4.1f} s, "
-              f"received again {len(flow.received) - len(set(flow.received))}")
+              f"duplicates {len(flow.received) - len(set(flow.received))}")
         for error in flow.errors[:1]:
             print(f"    {error[:300]!r}")
         found = faults(flow.sent, flow.received, flow.ordered)[:3]

@@ -1,16 +1,17 @@
 #!/usr/bin/env bash
-# release.sh: archives of this version for x86-64 and arm64, as far as this machine can build them, with checksums and
-# a list of everything they are made of (SBOM, CycloneDX), in target/release-VERSION. docs/upgrades.md has the procedure.
+# release.sh: builds the release archives in target/release-VERSION, with checksums and a CycloneDX
+# SBOM. It builds for x86-64 and arm64, and skips an architecture whose toolchain is missing.
+# docs/upgrades.md describes the release procedure.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 fail() { echo "release.sh: $*" >&2; exit 1; }
 version=$(sed -n '/^\[workspace.package\]/,/^$/s/^version = "\(.*\)"/\1/p' Cargo.toml)
 grep -q "^## $version (20" CHANGELOG.md || fail "CHANGELOG.md has no section \"## $version (DATE)\""
-[ -f "broker/tests/released/$version.tar.gz" ] || fail "no test keeps the data of $version: see docs/upgrades.md"
-[ -z "$(git status --porcelain)" ] || fail "there are changes that are not committed"
+[ -f "broker/tests/released/$version.tar.gz" ] || fail "missing test data broker/tests/released/$version.tar.gz; see docs/upgrades.md"
+[ -z "$(git status --porcelain)" ] || fail "the working tree has uncommitted changes"
 
-# sbom.py reads it, too.
+# Exported because sbom.py also reads it.
 export FEATURES=object-store
 out=$PWD/target/release-$version
 rm -rf "$out"
@@ -20,8 +21,8 @@ for machine in x86_64 aarch64; do
     target=$machine-unknown-linux-gnu libraries=/usr/lib/$machine-linux-gnu
     if [ ! -d "$(rustc --print target-libdir --target "$target")" ] || [ ! -e "$libraries/librocksdb.so" ] \
         || ! command -v "$machine-linux-gnu-gcc" > /dev/null; then
-        echo "no archive for $machine: needs \`rustup target add $target\`, and of Debian for that machine a" \
-            "C compiler and librocksdb-dev" >&2
+        echo "skipping $machine: it needs \`rustup target add $target\`, and Debian's" \
+            "C compiler and librocksdb-dev for that architecture" >&2
         continue
     fi
     linker=CARGO_TARGET_$(tr a-z- A-Z_ <<< "$target")_LINKER
@@ -34,7 +35,7 @@ for machine in x86_64 aarch64; do
     tar --create --gzip --owner=0 --group=0 --directory "$out" --file "$out/$name.tar.gz" "$name"
     rm -r "${out:?}/$name"
 done
-compgen -G "$out/*.tar.gz" > /dev/null || fail "no archive was made"
+compgen -G "$out/*.tar.gz" > /dev/null || fail "no archive was built"
 
 deploy/sbom.py "$out/raftmq-$version.cdx.json"
 cd "$out"

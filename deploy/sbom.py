@@ -1,6 +1,9 @@
 #!/usr/bin/env python3
-"""sbom.py FILE [ROOT]: writes into FILE what raftmq is made of (CycloneDX): the crates of the binary, built with $FEATURES,
-and the Debian packages of all programs and libraries under ROOT; without it, RocksDB."""
+"""sbom.py FILE [ROOT]: writes a CycloneDX SBOM of raftmq to FILE.
+
+It lists the crates of the binary built with $FEATURES, and the Debian packages that own the programs and libraries
+under ROOT. Without ROOT, RocksDB is the only package listed.
+"""
 
 import json
 import os
@@ -39,7 +42,7 @@ def crates():
 
 def owners(root):
     files = [file.relative_to(root) for file in (root / "usr").rglob("*") if file.is_file()]
-    # Debian lists some of them without /usr. It complains about the other half of these names.
+    # Debian records some paths without /usr, so both forms are queried and errors for unknown paths are ignored.
     names = [name for file in files for name in (f"/{file}", f"/{file.relative_to('usr')}")]
     found = run("dpkg-query", "--search", *names, stderr=subprocess.DEVNULL)
     return {line.split(": ")[0] for line in found.splitlines() if not line.startswith("diversion")}

@@ -8,7 +8,7 @@ fn main() {
             println!("cargo::rerun-if-env-changed={name}");
             env::var(name).ok()
         });
-    // The same rule as in the build script of `librocksdb-sys`.
+    // This mirrors the rule in the build script of `librocksdb-sys`.
     let bundled = compile.is_some_and(|value| value == "1" || value.eq_ignore_ascii_case("true"));
     println!("cargo::rustc-check-cfg=cfg(shared_rocksdb)");
     if !bundled && lib_dir.is_some() && link_static.is_none() {

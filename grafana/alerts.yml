@@ -1,7 +1,8 @@
-# Alerts for RaftMQ. Each has a section in docs/runbooks.md with what to type, and a test in alerts_test.yml.
+# RaftMQ alerts. Each has a runbook in docs/runbooks.md and a test in alerts_test.yml.
 #
-# Thresholds are for the defaults (election within two seconds, three nodes); "for" is long enough for a
-# rolling restart not to page anybody. Consumer lag, followers, timers and half messages are told by the leader alone.
+# The thresholds assume the defaults: three nodes, and an election within two seconds. The `for`
+# durations are long enough that a rolling restart triggers no alert. Only the leader reports the
+# metrics for consumer lag, followers, timers and half messages.
 groups:
   - name: raftmq-group
     rules:
@@ -10,17 +11,17 @@ groups:
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: "Broker group {{ $labels.node_id }} has no leader: nothing can be sent or received."
+          summary: "Broker group {{ $labels.node_id }} has no leader and cannot serve sends or receives."
           runbook: docs/runbooks.md#raftmqnoleader
       - alert: RaftmqTwoLeaders
         expr: sum by (cluster, node_id) (max by (cluster, node_id, member_id) (raftmq_raft_is_leader)) > 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "More than one node of group {{ $labels.node_id }} says that it leads."
+          summary: "More than one node of broker group {{ $labels.node_id }} claims to be the leader."
           runbook: docs/runbooks.md#raftmqtwoleaders
       - alert: RaftmqMemberMissing
-        # Prometheus may reach a node that the leader does not reach.
+        # The second condition covers a node that Prometheus can reach but the leader cannot.
         expr: |
           count by (cluster, node_id) (max by (cluster, node_id, member_id) (raftmq_raft_term))
             < max by (cluster, node_id) (raftmq_raft_voters)
@@ -29,10 +30,10 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Only {{ $value }} members of group {{ $labels.node_id }} answer: the next failure may stop it."
+          summary: "Only {{ $value }} members of broker group {{ $labels.node_id }} are reachable; one more failure may cost it its quorum."
           runbook: docs/runbooks.md#raftmqmembermissing
       - alert: RaftmqGroupMissing
-        # A group that was drained may be removed.
+        # Drained groups are excluded, because they may be removed on purpose.
         expr: |
           group by (cluster, node_id) (last_over_time(raftmq_raft_term[1d]))
           unless on (cluster, node_id) raftmq_raft_term
@@ -55,7 +56,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.member_id }} of group {{ $labels.node_id }} has {{ $value }} committed entries to apply."
+          summary: "Node {{ $labels.member_id }} of group {{ $labels.node_id }} has {{ $value }} committed entries that are not applied yet."
           runbook: docs/runbooks.md#raftmqapplybehind
       - alert: RaftmqLeaderFlapping
         expr: max by (cluster, node_id) (max_over_time(raftmq_raft_term[10m]) - min_over_time(raftmq_raft_term[10m])) > 5
@@ -68,34 +69,34 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.member_id }} of group {{ $labels.node_id }} reports trouble."
+          summary: "Node {{ $labels.member_id }} of group {{ $labels.node_id }} is unhealthy."
           runbook: docs/runbooks.md#raftmqnodeintrouble
       - alert: RaftmqRestartLoop
         expr: max by (cluster, node_id, member_id) (resets(raftmq_uptime_seconds[15m])) >= 3
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.member_id }} of group {{ $labels.node_id }} started {{ $value }} times in a quarter of an hour."
+          summary: "Node {{ $labels.member_id }} of group {{ $labels.node_id }} restarted {{ $value }} times in 15 minutes."
           runbook: docs/runbooks.md#raftmqrestartloop
       - alert: RaftmqClockSkew
         expr: max by (cluster, node_id, member_id) (abs(timestamp(raftmq_clock_seconds) - raftmq_clock_seconds)) > 5
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "The clock of node {{ $labels.member_id }} of group {{ $labels.node_id }} is {{ $value | printf \"%.0f\" }} s away from Prometheus's."
+          summary: "The clock of node {{ $labels.member_id }} of group {{ $labels.node_id }} differs from the Prometheus clock by {{ $value | printf \"%.0f\" }} s."
           runbook: docs/runbooks.md#raftmqclockskew
       - alert: RaftmqVersionSkew
         expr: count by (cluster) (count by (cluster, version) (raftmq_build_info)) > 1
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "The brokers of cluster {{ $labels.cluster }} have run {{ $value }} versions for an hour."
+          summary: "The brokers of cluster {{ $labels.cluster }} have been running {{ $value }} different versions for an hour."
           runbook: docs/runbooks.md#raftmqversionskew
       - alert: RaftmqFlushAsync
         expr: min by (cluster, node_id, member_id) (raftmq_flush_sync) == 0
         for: 1m
         labels: {severity: info}
         annotations:
-          summary: "Node {{ $labels.member_id }} of group {{ $labels.node_id }} acknowledges before its disk has the message."
+          summary: "Node {{ $labels.member_id }} of group {{ $labels.node_id }} acknowledges messages before flushing them to disk."
           runbook: docs/runbooks.md#raftmqflushasync
       - alert: RaftmqBackupOld
         expr: min by (cluster, node_id) (raftmq_backup_age_seconds) > 2 * 86400
@@ -110,7 +111,7 @@ groups:
         expr: min by (job, instance, file) (raftmq_certificate_expiry_seconds) - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: the certificate in {{ $labels.file }} ends in {{ $value | humanizeDuration }}."
+          summary: "{{ $labels.instance }}: the certificate in {{ $labels.file }} expires in {{ $value | humanizeDuration }}."
           runbook: docs/runbooks.md#raftmqcertificateexpires
   - name: raftmq-disk
     rules:
@@ -119,20 +120,20 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: one flush in a hundred takes {{ $value | printf \"%.2f\" }} s; sends wait for it."
+          summary: "{{ $labels.instance }}: the p99 flush latency is {{ $value | printf \"%.2f\" }} s, which delays sends."
           runbook: docs/runbooks.md#raftmqflushslow
       - alert: RaftmqDiskStall
         expr: max by (job, instance) (raftmq_log_oldest_unflushed_seconds) > 1 or sum by (job, instance) (increase(raftmq_disk_stalls_total[5m])) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: the disk does not take the commit log's appends."
+          summary: "{{ $labels.instance }}: commit log writes are stalled on the disk."
           runbook: docs/runbooks.md#raftmqdiskstall
       - alert: RaftmqDiskFull
         expr: min by (cluster, node_id, member_id) (raftmq_disk_free_bytes / (raftmq_disk_reserve_bytes > 0)) < 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The disk of node {{ $labels.member_id }} of group {{ $labels.node_id }} is nearly full: messages are refused, or soon are."
+          summary: "The disk of node {{ $labels.member_id }} of group {{ $labels.node_id }} is nearly full; sends are being rejected or soon will be."
           runbook: docs/runbooks.md#raftmqdiskfull
       - alert: RaftmqDiskFillsUp
         expr: |
@@ -143,10 +144,11 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "The disk of node {{ $labels.member_id }} of group {{ $labels.node_id }} is nearly full in {{ $value | printf \"%.0f\" }} hours if it goes on like this: then messages are refused."
+          summary: "At the current rate, the disk of node {{ $labels.member_id }} of group {{ $labels.node_id }} will be nearly full in {{ $value | printf \"%.0f\" }} hours, and sends will be rejected."
           runbook: docs/runbooks.md#raftmqdiskfillsup
       - alert: RaftmqLogDamaged
-        # Much of it is found when a process starts. If its address is new, increase() sees nothing.
+        # Corruption is often detected at startup. If the process has a new address, its series
+        # starts above zero and increase() misses it.
         expr: |
           sum by (job, instance) (increase(raftmq_log_damaged_segments_total[1h])) > 0
           or sum by (job, instance) (increase(raftmq_log_lost_total[1h])) > 0
@@ -155,22 +157,22 @@ groups:
           ) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} found damage in its commit log, and repairs it if the group has other nodes."
+          summary: "{{ $labels.instance }} detected corruption in its commit log, and repairs it if the group has other nodes."
           runbook: docs/runbooks.md#raftmqlogdamaged
       - alert: RaftmqStateDiffers
-        # A rebuild can begin and end between two scrapes.
+        # The counter catches a rebuild that starts and finishes between two scrapes.
         expr: |
           max by (job, instance) (raftmq_state_differs) > 0
           or sum by (job, instance) (increase(raftmq_state_rebuilds_total[1h])) > 0
         labels: {severity: critical}
         annotations:
-          summary: "The state of {{ $labels.instance }} differs from that of its peers, or was rebuilt."
+          summary: "The state store of {{ $labels.instance }} has diverged from its peers, or was rebuilt."
           runbook: docs/runbooks.md#raftmqstatediffers
       - alert: RaftmqUnreadableMessages
         expr: sum by (job, instance) (increase(raftmq_unreadable_messages_total[10m])) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} could not read stored messages."
+          summary: "{{ $labels.instance }} failed to read stored messages."
           runbook: docs/runbooks.md#raftmqunreadablemessages
   - name: raftmq-messages
     rules:
@@ -179,14 +181,14 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Group {{ $labels.consumer_group }} falls behind on {{ $labels.topic }}: {{ $value }} messages."
+          summary: "The lag of consumer group {{ $labels.consumer_group }} on topic {{ $labels.topic }} is growing: {{ $value }} messages."
           runbook: docs/runbooks.md#raftmqconsumerlaggrowing
       - alert: RaftmqConsumerStuck
         expr: max by (cluster, node_id, consumer_group, topic) (rocketmq_consumer_lag_latency_milliseconds) > 3600e3
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Group {{ $labels.consumer_group }} has not acknowledged the oldest message of {{ $labels.topic }} for an hour."
+          summary: "Consumer group {{ $labels.consumer_group }} has not acknowledged the oldest message of topic {{ $labels.topic }} for an hour."
           runbook: docs/runbooks.md#raftmqconsumerstuck
       - alert: RaftmqGroupWithoutConsumers
         expr: |
@@ -198,10 +200,10 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} messages of {{ $labels.topic }} wait for group {{ $labels.consumer_group }}, which has no consumer."
+          summary: "{{ $value }} messages of topic {{ $labels.topic }} are waiting for consumer group {{ $labels.consumer_group }}, which has no consumer."
           runbook: docs/runbooks.md#raftmqgroupwithoutconsumers
       - alert: RaftmqDeadLetters
-        # The series begins with the first dead letter, in which increase() sees nothing.
+        # The series starts with the first dead letter, which increase() misses.
         expr: |
           sum by (cluster, node_id, consumer_group, topic) (
             increase(rocketmq_send_to_dlq_messages_total[10m]) > 0
@@ -209,45 +211,46 @@ groups:
           ) > 0
         labels: {severity: warning}
         annotations:
-          summary: "Group {{ $labels.consumer_group }} gave up on messages of {{ $labels.topic }}."
+          summary: "Consumer group {{ $labels.consumer_group }} dead-lettered messages of topic {{ $labels.topic }}."
           runbook: docs/runbooks.md#raftmqdeadletters
       - alert: RaftmqMessagesExpired
         expr: sum by (cluster, node_id, consumer_group, topic) (increase(raftmq_expired_unconsumed_messages_total[10m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "Messages of {{ $labels.topic }} were deleted before group {{ $labels.consumer_group }} consumed them."
+          summary: "Messages of topic {{ $labels.topic }} expired before consumer group {{ $labels.consumer_group }} consumed them."
           runbook: docs/runbooks.md#raftmqmessagesexpired
       - alert: RaftmqTimersLate
         expr: max by (cluster, node_id) (raftmq_timer_late_seconds) > 5
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Delayed messages of group {{ $labels.node_id }} are {{ $value }} s late."
+          summary: "Delayed messages in broker group {{ $labels.node_id }} are {{ $value }} s overdue."
           runbook: docs/runbooks.md#raftmqtimerslate
       - alert: RaftmqHalfMessagesStuck
         expr: max by (cluster, node_id, topic) (raftmq_half_message_age_seconds) > 300
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "A transaction of topic {{ $labels.topic }} has not ended for {{ $value }} s."
+          summary: "A transaction on topic {{ $labels.topic }} has been unresolved for {{ $value }} s."
           runbook: docs/runbooks.md#raftmqhalfmessagesstuck
       - alert: RaftmqMetricsCut
         expr: max by (cluster, node_id, metric) (raftmq_metrics_cut) == 1
         for: 15m
         labels: {severity: info}
         annotations:
-          summary: "{{ $labels.metric }} of group {{ $labels.node_id }} has reached its limit: alerts may miss some topics or consumer groups."
+          summary: "{{ $labels.metric }} of broker group {{ $labels.node_id }} has reached its series limit; alerts may miss some topics or consumer groups."
           runbook: docs/runbooks.md#raftmqmetricscut
   - name: raftmq-clients
     rules:
-      # Of all sends, those that failed for a reason of the brokers. Nothing while there are none: the average would be NaN.
+      # The fraction of sends that failed with a server-side error. It is absent while there are no
+      # sends, because NaN would propagate to the average.
       - record: raftmq:failed_sends:ratio_rate5m
         expr: |
           (
             sum by (job) (rate(rocketmq_rpc_latency_milliseconds_count{request_code=~"send_message|send_batch_message", response_code=~"HA_NOT_AVAILABLE|INTERNAL.*|FORBIDDEN|service_not_available|error"}[5m]))
             or 0 * sum by (job) (rate(rocketmq_rpc_latency_milliseconds_count{request_code=~"send_message|send_batch_message"}[5m]))
           ) / (sum by (job) (rate(rocketmq_rpc_latency_milliseconds_count{request_code=~"send_message|send_batch_message"}[5m])) > 0)
-      # The budget is 0.1 % of the sends of 30 days. At this rate it is used up in two days.
+      # The error budget is 0.1 % of the sends in 30 days. This burn rate exhausts it in two days.
       - alert: RaftmqErrorBudget
         expr: avg_over_time(raftmq:failed_sends:ratio_rate5m[1h]) > 0.0144 and raftmq:failed_sends:ratio_rate5m > 0.0144
         labels: {severity: critical}
@@ -259,25 +262,25 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} refuses {{ $value }} requests a second: {{ $labels.cause }}."
+          summary: "{{ $labels.instance }} is rejecting {{ $value }} requests per second (cause: {{ $labels.cause }})."
           runbook: docs/runbooks.md#raftmqrequestsrefused
       - alert: RaftmqRequestsWithoutLeader
         expr: sum by (job, instance) (increase(raftmq_requests_without_leader_total[5m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} held requests until their deadline without finding a leader."
+          summary: "Requests on {{ $labels.instance }} timed out waiting for a leader."
           runbook: docs/runbooks.md#raftmqrequestswithoutleader
       - alert: RaftmqConnectionsRefused
         expr: sum by (job, instance, port) (rate(raftmq_connections_refused_total{reason="too_many_connections"}[5m])) > 0 or sum by (job, instance, port) (rate(raftmq_accept_errors_total[5m])) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has too many connections at its port for {{ $labels.port }}, and closes some."
+          summary: "{{ $labels.instance }} has too many connections on its {{ $labels.port }} port, and is closing some."
           runbook: docs/runbooks.md#raftmqconnectionsrefused
       - alert: RaftmqNameServerWithoutRoutes
         expr: max by (job, instance) (raftmq_namesrv_groups) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Name server {{ $labels.instance }} knows no broker group: clients that start cannot find any."
+          summary: "No broker group is registered with name server {{ $labels.instance }}, so new clients cannot get routes."
           runbook: docs/runbooks.md#raftmqnameserverwithoutroutes

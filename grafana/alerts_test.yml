@@ -1,4 +1,5 @@
-# promtool test rules: each alert is silent at first, and fires later. What it must not fire for stands beside it.
+# Run with `promtool test rules`. Each test checks that an alert is inactive at first and fires
+# later. Additional series cover the cases in which it must not fire.
 rule_files: [alerts.yml]
 evaluation_interval: 15s
 tests:
@@ -14,7 +15,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, cluster: c, node_id: a}
             exp_annotations:
-              summary: "Broker group a has no leader: nothing can be sent or received."
+              summary: "Broker group a has no leader and cannot serve sends or receives."
               runbook: docs/runbooks.md#raftmqnoleader
   - interval: 1m
     input_series:
@@ -27,7 +28,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, node_id: a}
             exp_annotations:
-              summary: "More than one node of group a says that it leads."
+              summary: "More than one node of broker group a claims to be the leader."
               runbook: docs/runbooks.md#raftmqtwoleaders
   - interval: 1m
     input_series:
@@ -35,7 +36,7 @@ tests:
       - {series: 'raftmq_raft_term{cluster="c", node_id="a", member_id="2"}', values: '1x20'}
       - {series: 'raftmq_raft_term{cluster="c", node_id="a", member_id="3"}', values: '1x5 stale'}
       - {series: 'raftmq_raft_voters{cluster="c", node_id="a", member_id="1"}', values: '3x20'}
-      # The leader of b, node 1, no longer hears from one of the others.
+      # Node 1, the leader of group b, loses contact with one follower.
       - {series: 'raftmq_raft_term{cluster="c", node_id="b", member_id="1"}', values: '1x20'}
       - {series: 'raftmq_raft_term{cluster="c", node_id="b", member_id="2"}', values: '1x20'}
       - {series: 'raftmq_raft_term{cluster="c", node_id="b", member_id="3"}', values: '1x20'}
@@ -48,11 +49,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, node_id: a}
             exp_annotations:
-              summary: "Only 2 members of group a answer: the next failure may stop it."
+              summary: "Only 2 members of broker group a are reachable; one more failure may cost it its quorum."
               runbook: docs/runbooks.md#raftmqmembermissing
           - exp_labels: {severity: warning, cluster: c, node_id: b}
             exp_annotations:
-              summary: "Only 2 members of group b answer: the next failure may stop it."
+              summary: "Only 2 members of broker group b are reachable; one more failure may cost it its quorum."
               runbook: docs/runbooks.md#raftmqmembermissing
   # Group b was drained.
   - interval: 1m
@@ -105,7 +106,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, node_id: a, member_id: "1"}
             exp_annotations:
-              summary: "Node 1 of group a has 20000 committed entries to apply."
+              summary: "Node 1 of group a has 20000 committed entries that are not applied yet."
               runbook: docs/runbooks.md#raftmqapplybehind
   - interval: 1m
     input_series:
@@ -130,9 +131,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, node_id: a, member_id: "2"}
             exp_annotations:
-              summary: "Node 2 of group a reports trouble."
+              summary: "Node 2 of group a is unhealthy."
               runbook: docs/runbooks.md#raftmqnodeintrouble
-  # One restart is none.
+  # A single restart does not fire the alert.
   - interval: 1m
     input_series:
       - {series: 'raftmq_uptime_seconds{cluster="c", node_id="a", member_id="1"}', values: '0+60x5 0+60x25'}
@@ -144,7 +145,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, node_id: a, member_id: "2"}
             exp_annotations:
-              summary: "Node 2 of group a started 3 times in a quarter of an hour."
+              summary: "Node 2 of group a restarted 3 times in 15 minutes."
               runbook: docs/runbooks.md#raftmqrestartloop
   - interval: 1m
     input_series:
@@ -157,14 +158,14 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, node_id: a, member_id: "2"}
             exp_annotations:
-              summary: "The clock of node 2 of group a is 30 s away from Prometheus's."
+              summary: "The clock of node 2 of group a differs from the Prometheus clock by 30 s."
               runbook: docs/runbooks.md#raftmqclockskew
   # A rolling upgrade takes less than an hour.
   - interval: 5m
     input_series:
       - {series: 'raftmq_build_info{cluster="c", node_id="a", member_id="1", version="1"}', values: '1x30'}
       - {series: 'raftmq_build_info{cluster="c", node_id="a", member_id="2", version="2"}', values: '1x30'}
-      # A whole group was left out.
+      # One whole group was not upgraded.
       - {series: 'raftmq_build_info{cluster="d", node_id="a", member_id="1", version="1"}', values: '1x30'}
       - {series: 'raftmq_build_info{cluster="d", node_id="b", member_id="1", version="2"}', values: '1x30'}
       - {series: 'raftmq_build_info{cluster="e", node_id="a", member_id="1", version="3"}', values: '1x30'}
@@ -175,11 +176,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c}
             exp_annotations:
-              summary: "The brokers of cluster c have run 2 versions for an hour."
+              summary: "The brokers of cluster c have been running 2 different versions for an hour."
               runbook: docs/runbooks.md#raftmqversionskew
           - exp_labels: {severity: warning, cluster: d}
             exp_annotations:
-              summary: "The brokers of cluster d have run 2 versions for an hour."
+              summary: "The brokers of cluster d have been running 2 different versions for an hour."
               runbook: docs/runbooks.md#raftmqversionskew
   - interval: 1m
     input_series:
@@ -192,7 +193,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: info, cluster: c, node_id: a, member_id: "2"}
             exp_annotations:
-              summary: "Node 2 of group a acknowledges before its disk has the message."
+              summary: "Node 2 of group a acknowledges messages before flushing them to disk."
               runbook: docs/runbooks.md#raftmqflushasync
   - interval: 1m
     input_series:
@@ -218,7 +219,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: j, instance: x, file: tls.crt}
             exp_annotations:
-              summary: "x: the certificate in tls.crt ends in 13d 23h 50m 0s."
+              summary: "x: the certificate in tls.crt expires in 13d 23h 50m 0s."
               runbook: docs/runbooks.md#raftmqcertificateexpires
   - interval: 1m
     input_series:
@@ -232,7 +233,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: j, instance: x}
             exp_annotations:
-              summary: "x: one flush in a hundred takes 0.25 s; sends wait for it."
+              summary: "x: the p99 flush latency is 0.25 s, which delays sends."
               runbook: docs/runbooks.md#raftmqflushslow
   - interval: 1m
     input_series:
@@ -244,9 +245,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: j, instance: x}
             exp_annotations:
-              summary: "x: the disk does not take the commit log's appends."
+              summary: "x: commit log writes are stalled on the disk."
               runbook: docs/runbooks.md#raftmqdiskstall
-  # Of 10 GiB one is the reserve.
+  # The reserve is 1 GiB of a 10 GiB disk.
   - interval: 1m
     input_series:
       - {series: 'raftmq_disk_free_bytes{cluster="c", node_id="a", member_id="1"}', values: '7516192768x5 536870912x15'}
@@ -258,9 +259,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, cluster: c, node_id: a, member_id: "1"}
             exp_annotations:
-              summary: "The disk of node 1 of group a is nearly full: messages are refused, or soon are."
+              summary: "The disk of node 1 of group a is nearly full; sends are being rejected or soon will be."
               runbook: docs/runbooks.md#raftmqdiskfull
-  # 300 MiB less in each hour.
+  # Free space shrinks by 300 MiB per hour.
   - interval: 1m
     input_series:
       - {series: 'raftmq_disk_free_bytes{cluster="c", node_id="a", member_id="1"}', values: '7516192768x60 7516192768-5242880x120'}
@@ -272,13 +273,13 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, node_id: a, member_id: "1"}
             exp_annotations:
-              summary: "The disk of node 1 of group a is nearly full in 19 hours if it goes on like this: then messages are refused."
+              summary: "At the current rate, the disk of node 1 of group a will be nearly full in 19 hours, and sends will be rejected."
               runbook: docs/runbooks.md#raftmqdiskfillsup
   - interval: 1m
     input_series:
       - {series: 'raftmq_log_damaged_segments_total{job="j", instance="x"}', values: '0x5 1x5'}
       - {series: 'raftmq_log_lost_total{job="j", instance="x"}', values: '0x10'}
-      # A pod that starts again has a new address.
+      # A restarted pod has a new address.
       - {series: 'raftmq_log_damaged_segments_total{job="j", instance="new"}', values: '_x6 0x5'}
       - {series: 'raftmq_log_lost_total{job="j", instance="new"}', values: '_x6 1x5'}
     alert_rule_test:
@@ -288,11 +289,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: j, instance: x}
             exp_annotations:
-              summary: "x found damage in its commit log, and repairs it if the group has other nodes."
+              summary: "x detected corruption in its commit log, and repairs it if the group has other nodes."
               runbook: docs/runbooks.md#raftmqlogdamaged
           - exp_labels: {severity: warning, job: j, instance: new}
             exp_annotations:
-              summary: "new found damage in its commit log, and repairs it if the group has other nodes."
+              summary: "new detected corruption in its commit log, and repairs it if the group has other nodes."
               runbook: docs/runbooks.md#raftmqlogdamaged
   - interval: 1m
     input_series:
@@ -305,11 +306,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: j, instance: x}
             exp_annotations:
-              summary: "The state of x differs from that of its peers, or was rebuilt."
+              summary: "The state store of x has diverged from its peers, or was rebuilt."
               runbook: docs/runbooks.md#raftmqstatediffers
           - exp_labels: {severity: critical, job: j, instance: y}
             exp_annotations:
-              summary: "The state of y differs from that of its peers, or was rebuilt."
+              summary: "The state store of y has diverged from its peers, or was rebuilt."
               runbook: docs/runbooks.md#raftmqstatediffers
   - interval: 1m
     input_series:
@@ -321,7 +322,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: j, instance: x}
             exp_annotations:
-              summary: "x could not read stored messages."
+              summary: "x failed to read stored messages."
               runbook: docs/runbooks.md#raftmqunreadablemessages
   - interval: 1m
     input_series:
@@ -333,7 +334,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, node_id: a, consumer_group: g, topic: t}
             exp_annotations:
-              summary: "Group g falls behind on t: 7900 messages."
+              summary: "The lag of consumer group g on topic t is growing: 7900 messages."
               runbook: docs/runbooks.md#raftmqconsumerlaggrowing
   - interval: 1m
     input_series:
@@ -345,18 +346,18 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, node_id: a, consumer_group: g, topic: t}
             exp_annotations:
-              summary: "Group g has not acknowledged the oldest message of t for an hour."
+              summary: "Consumer group g has not acknowledged the oldest message of topic t for an hour."
               runbook: docs/runbooks.md#raftmqconsumerstuck
   - interval: 1m
     input_series:
       - {series: 'rocketmq_consumer_lag_messages{cluster="c", node_id="a", member_id="1", consumer_group="g", topic="t"}', values: '7x40'}
       - {series: 'rocketmq_consumer_lag_latency_milliseconds{cluster="c", node_id="a", member_id="1", consumer_group="g", topic="t"}', values: '900000x40'}
       - {series: 'rocketmq_consumer_connections{cluster="c", node_id="a", member_id="2", consumer_group="g", language="JAVA"}', values: '1x10 stale'}
-      # There are so many consumer groups that not all connections are told.
+      # The connection metric is truncated because there are too many consumer groups.
       - {series: 'rocketmq_consumer_lag_messages{cluster="c", node_id="b", member_id="1", consumer_group="g", topic="t"}', values: '7x40'}
       - {series: 'rocketmq_consumer_lag_latency_milliseconds{cluster="c", node_id="b", member_id="1", consumer_group="g", topic="t"}', values: '900000x40'}
       - {series: 'raftmq_metrics_cut{cluster="c", node_id="b", member_id="1", metric="rocketmq_consumer_connections"}', values: '1x40'}
-      # A group that consumes in another cluster, from which a mirror brings its offsets.
+      # This group consumes in another cluster, and a mirror copies its offsets.
       - {series: 'rocketmq_consumer_lag_messages{cluster="c", node_id="a", member_id="1", consumer_group="h", topic="t"}', values: '7x40'}
       - {series: 'rocketmq_consumer_lag_latency_milliseconds{cluster="c", node_id="a", member_id="1", consumer_group="h", topic="t"}', values: '5000x40'}
     alert_rule_test:
@@ -366,7 +367,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, node_id: a, consumer_group: g, topic: t}
             exp_annotations:
-              summary: "7 messages of t wait for group g, which has no consumer."
+              summary: "7 messages of topic t are waiting for consumer group g, which has no consumer."
               runbook: docs/runbooks.md#raftmqgroupwithoutconsumers
   - interval: 1m
     input_series:
@@ -379,14 +380,14 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, node_id: a, consumer_group: g, topic: t}
             exp_annotations:
-              summary: "Group g gave up on messages of t."
+              summary: "Consumer group g dead-lettered messages of topic t."
               runbook: docs/runbooks.md#raftmqdeadletters
           - exp_labels: {severity: warning, cluster: c, node_id: a, consumer_group: first, topic: t}
             exp_annotations:
-              summary: "Group first gave up on messages of t."
+              summary: "Consumer group first dead-lettered messages of topic t."
               runbook: docs/runbooks.md#raftmqdeadletters
       - {eval_time: 25m, alertname: RaftmqDeadLetters, exp_alerts: []}
-  # Node 2 leads later, and has counted as well.
+  # Node 2 becomes the leader later, and reports the same count.
   - interval: 1m
     input_series:
       - {series: 'raftmq_expired_unconsumed_messages_total{cluster="c", node_id="a", member_id="1", consumer_group="g", topic="t"}', values: '0x5 7x5 stale'}
@@ -398,7 +399,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, node_id: a, consumer_group: g, topic: t}
             exp_annotations:
-              summary: "Messages of t were deleted before group g consumed them."
+              summary: "Messages of topic t expired before consumer group g consumed them."
               runbook: docs/runbooks.md#raftmqmessagesexpired
       - {eval_time: 25m, alertname: RaftmqMessagesExpired, exp_alerts: []}
   - interval: 1m
@@ -411,7 +412,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, node_id: a}
             exp_annotations:
-              summary: "Delayed messages of group a are 240 s late."
+              summary: "Delayed messages in broker group a are 240 s overdue."
               runbook: docs/runbooks.md#raftmqtimerslate
   - interval: 1m
     input_series:
@@ -423,7 +424,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, node_id: a, topic: t}
             exp_annotations:
-              summary: "A transaction of topic t has not ended for 480 s."
+              summary: "A transaction on topic t has been unresolved for 480 s."
               runbook: docs/runbooks.md#raftmqhalfmessagesstuck
   - interval: 1m
     input_series:
@@ -436,7 +437,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: info, cluster: c, node_id: a, metric: rocketmq_consumer_lag_messages}
             exp_annotations:
-              summary: "rocketmq_consumer_lag_messages of group a has reached its limit: alerts may miss some topics or consumer groups."
+              summary: "rocketmq_consumer_lag_messages of broker group a has reached its series limit; alerts may miss some topics or consumer groups."
               runbook: docs/runbooks.md#raftmqmetricscut
   - interval: 1m
     input_series:
@@ -451,7 +452,7 @@ tests:
             exp_annotations:
               summary: "5% of the sends to j failed in the last hour."
               runbook: docs/runbooks.md#raftmqerrorbudget
-  # Classic clients that send batches.
+  # Remoting clients send batches.
   - interval: 1m
     input_series:
       - {series: 'rocketmq_rpc_latency_milliseconds_count{job="j", request_code="send_batch_message", response_code="success"}', values: '0+950x60'}
@@ -464,7 +465,7 @@ tests:
             exp_annotations:
               summary: "5% of the sends to j failed in the last hour."
               runbook: docs/runbooks.md#raftmqerrorbudget
-  # Nobody had sent anything for a while.
+  # The failures follow a period without any sends.
   - interval: 1m
     input_series:
       - {series: 'rocketmq_rpc_latency_milliseconds_count{job="j", request_code="send_message", response_code="ok"}', values: '0x30 0+950x30'}
@@ -488,7 +489,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: j, instance: x, cause: polls}
             exp_annotations:
-              summary: "x refuses 2 requests a second: polls."
+              summary: "x is rejecting 2 requests per second (cause: polls)."
               runbook: docs/runbooks.md#raftmqrequestsrefused
   - interval: 1m
     input_series:
@@ -500,7 +501,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: j, instance: x}
             exp_annotations:
-              summary: "x held requests until their deadline without finding a leader."
+              summary: "Requests on x timed out waiting for a leader."
               runbook: docs/runbooks.md#raftmqrequestswithoutleader
   - interval: 1m
     input_series:
@@ -513,7 +514,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: j, instance: x, port: clients}
             exp_annotations:
-              summary: "x has too many connections at its port for clients, and closes some."
+              summary: "x has too many connections on its clients port, and is closing some."
               runbook: docs/runbooks.md#raftmqconnectionsrefused
   - interval: 1m
     input_series:
@@ -525,5 +526,5 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: j, instance: x}
             exp_annotations:
-              summary: "Name server x knows no broker group: clients that start cannot find any."
+              summary: "No broker group is registered with name server x, so new clients cannot get routes."
               runbook: docs/runbooks.md#raftmqnameserverwithoutroutes

@@ -1,14 +1,15 @@
 #!/usr/bin/env bash
-# check.sh: tries every query of the dashboards and of the alerts against a real Prometheus that scrapes
-# a real cluster with traffic on it. Fails on a query that Prometheus refuses, on a metric that has no
-# series, and on a panel that stays empty; queries.py lists what needs a fault to appear.
+# check.sh: runs every dashboard and alert query on a real Prometheus that scrapes a cluster under
+# load. It fails if Prometheus rejects a query, a metric has no series, or a panel stays empty.
+# queries.py lists the exempt metrics, which appear only after rare events.
 #
 #   RAFTMQ=     the raftmq binary
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 raftmq=${RAFTMQ:?set RAFTMQ to the raftmq binary}
-# Another checkout may be tested at the same time. dev counts all its ports from this one.
+# The base port is random because another checkout may be under test at the same time. `raftmq dev`
+# derives all of its ports from it.
 port=$((10000 + RANDOM % 9000))
 prometheus_port=$((port + 9))
 nodes=(127.0.0.1:$((port + 103)) 127.0.0.1:$((port + 203)) 127.0.0.1:$((port + 303)))
@@ -35,7 +36,7 @@ trap finish EXIT
 
 "$raftmq" dev --port "$port" --data-dir "$work/data" > "$work/dev.log" 2>&1 &
 pids+=($!)
-# It says itself that it is ready: another cluster may have taken the ports.
+# Waits for the log line instead of probing a port, which another cluster may have taken.
 SECONDS=0
 until grep --quiet 'is ready' "$work/dev.log"; do
     kill -0 "${pids[0]}"
@@ -55,14 +56,14 @@ prometheus --config.file="$work/prometheus.yml" --storage.tsdb.path="$work/prome
     --web.listen-address="127.0.0.1:$prometheus_port" > "$work/prometheus.log" 2>&1 &
 pids+=($!)
 
-# A topic that is consumed, and messages left over, so that there is lag as well; delayed messages, one of which
-# comes soon.
+# Creates a consumed topic with a backlog, so that there is lag, and two delayed messages, one of
+# which is due soon.
 "$raftmq" topic create bench > /dev/null
 "$raftmq" topic create again > /dev/null
 "$raftmq" topic create later --type delay > /dev/null
 "$raftmq" topic create sessions --type lite > /dev/null
 "$raftmq" group create bench > /dev/null
-# A new topic can be refused for a moment, until its route has reached the name server.
+# Retries, because sends to a new topic are rejected until its route reaches the name server.
 send() {
     SECONDS=0
     until "$raftmq" message send "$@" > "$work/message.log" 2>&1; do
@@ -71,15 +72,16 @@ send() {
     done
 }
 for delay in 1s 1h; do send later x --delay "$delay"; done
-# One that is received twice.
+# This message is received twice, which produces a redelivery.
 send again x
 "$raftmq" message receive again --group bench --no-ack --invisible 10s > /dev/null
 "$raftmq" bench send --rate 50 --seconds 3 > "$work/send.log"
-# In the background until the end: connections and clients are to be seen while they are there.
+# Runs until the end, because connection and client metrics exist only while clients are connected.
 "$raftmq" bench end-to-end --rate 50 --seconds 600 > "$work/bench.log" 2>&1 &
 pids+=($!)
 sleep 4
-# A refused call, for the panel of refusals: the topic takes messages without an order.
+# Produces a rejected request for the "Refused calls" panel: the topic does not accept FIFO
+# messages.
 "$raftmq" message send bench x --message-group g > /dev/null 2>&1 || true
 "$raftmq" cluster transfer-leader > /dev/null
 sleep 8
@@ -87,5 +89,5 @@ sleep 8
 "$raftmq" backup create "$work/backups" > /dev/null
 "$raftmq" message receive again --group bench > /dev/null
 sleep 3
-kill -0 "${pids[1]}" # Prometheus: the port was free
+kill -0 "${pids[1]}" # Fails if Prometheus exited because its port was taken.
 python3 "$here/queries.py" run "$here" "http://127.0.0.1:$prometheus_port"

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
 """Checks the queries of the dashboards and of alerts.yml.
 
-    queries.py sources REPOSITORY   every metric that is named occurs in the sources, and every alert has a
-                                    section in docs/runbooks.md, a test that fires it and one that does not
-    queries.py run DIRECTORY URL    every query runs in the Prometheus at URL, over real series
+    queries.py sources REPOSITORY   checks that every queried metric occurs in the source code, and that every
+                                    alert has a section in docs/runbooks.md, a firing test and a non-firing test
+    queries.py run DIRECTORY URL    runs every query on the Prometheus server at URL, over real series
 """
 
 import json
@@ -15,27 +15,27 @@ import urllib.error
 import urllib.parse
 import urllib.request
 
-# No series before something rare happens: a counter appears with its first event. These are checked
-# against the sources only.
+# Metrics that have no series until a rare event occurs, each with that event. They are only checked against the source
+# code.
 RARE = {
-    "raftmq_accept_errors_total": "no file descriptor left",
-    "raftmq_carried_records_total": "a delayed message that waits for longer than the log is kept",
-    "raftmq_certificate_expiry_seconds": "certificates in files",
-    "raftmq_connections_refused_total": "a client that is no client, or too many of them",
+    "raftmq_accept_errors_total": "file descriptor exhaustion",
+    "raftmq_carried_records_total": "a delayed message whose delay exceeds the log retention",
+    "raftmq_certificate_expiry_seconds": "certificates loaded from files",
+    "raftmq_connections_refused_total": "a malformed connection, or too many connections",
     "raftmq_inflight_limit_reached_total": "a consumer that never acknowledges",
-    "raftmq_log_repaired_segments_total": "a damaged commit log",
-    "raftmq_repeated_sends_total": "an acknowledgement that was lost",
-    "raftmq_requests_refused_total": "more requests at a time, or sends a second, than the limit",
+    "raftmq_log_repaired_segments_total": "a corrupt commit log",
+    "raftmq_repeated_sends_total": "a send that is retried after a lost acknowledgement",
+    "raftmq_requests_refused_total": "exceeding the concurrency limit or the send rate limit",
     "raftmq_retention_held_index": "messages that are old enough to be deleted",
-    "raftmq_snapshots_installed_total": "a follower that was away for long",
-    "raftmq_state_lock_seconds": "a lock of the state that is held for 1 ms",
+    "raftmq_snapshots_installed_total": "a follower that was down for a long time",
+    "raftmq_state_lock_seconds": "a state lock that is held for 1 ms",
     "raftmq_transaction_checks_total": "a producer that does not end its transaction",
-    "raftmq_transactions_given_up_total": "the same, for minutes",
+    "raftmq_transactions_given_up_total": "a transaction that stays unresolved for minutes",
     "rocketmq_commit_messages_total": "a transaction",
     "rocketmq_rollback_messages_total": "a transaction",
-    "rocketmq_send_to_dlq_messages_total": "a message that failed at every attempt",
+    "rocketmq_send_to_dlq_messages_total": "a message that exhausted its delivery attempts",
 }
-# What Prometheus adds to the name of a histogram.
+# The suffixes that Prometheus appends to a histogram's name.
 SUFFIXES = ("_bucket", "_sum", "_count")
 METRIC = re.compile(r"\b((?:raftmq|rocketmq)_[a-z0-9_]+)")
 
@@ -48,7 +48,7 @@ def dashboard_queries(directory):
 
 
 def alert_queries(directory):
-    """The rules, by indentation: a parser of YAML is not part of Python."""
+    """Yields the rule expressions. Parses by indentation, because the standard library has no YAML parser."""
     name = None
     lines = (directory / "alerts.yml").read_text().splitlines()
     for number, line in enumerate(lines):
@@ -71,7 +71,7 @@ def metrics(query):
 
 
 def base(metric):
-    """The name in the sources."""
+    """Returns the metric name without its histogram suffix, as it appears in the source code."""
     for suffix in SUFFIXES:
         if metric.endswith(suffix):
             return metric.removesuffix(suffix)
@@ -90,9 +90,9 @@ def check_sources(repository):
     for where, query in [*dashboard_queries(directory), *alert_queries(directory)]:
         for metric in metrics(query):
             if metric not in known and base(metric) not in known:
-                wrong.append(f"{where}: no source names {metric}")
+                wrong.append(f"{where}: metric {metric} is not in the source code")
     for metric in RARE.keys() - known:
-        wrong.append(f"queries.py: no source names {metric}")
+        wrong.append(f"queries.py: metric {metric} is not in the source code")
     return wrong + check_alerts(repository)
 
 
@@ -104,14 +104,14 @@ def check_alerts(repository):
     sections = dict(re.findall(r"^## (\w+)\n(.*?)(?=^## |\Z)", runbooks, re.DOTALL | re.MULTILINE))
     for alert in alerts:
         if "\n    raftmq " not in sections.get(alert, ""):
-            wrong.append(f"docs/runbooks.md: no section says what to type for {alert}")
+            wrong.append(f"docs/runbooks.md: no section with a raftmq command for {alert}")
         if f"alertname: {alert}, exp_alerts: []" not in tests:
-            wrong.append(f"alerts_test.yml: no test that does not fire {alert}")
+            wrong.append(f"alerts_test.yml: no non-firing test for {alert}")
         if not re.search(rf"alertname: {alert}\n\s+exp_alerts:\n\s+- exp_labels", tests):
-            wrong.append(f"alerts_test.yml: no test that fires {alert}")
+            wrong.append(f"alerts_test.yml: no firing test for {alert}")
     for section in sections.keys() - set(alerts):
         if section.startswith("Raftmq"):
-            wrong.append(f"docs/runbooks.md: there is no alert {section}")
+            wrong.append(f"docs/runbooks.md: section for unknown alert {section}")
     return wrong
 
 
@@ -139,7 +139,7 @@ def check_run(directory, url):
             continue
         if "panel" in where and expected and not result:
             wrong.append(f"{where}: empty\n    {query}")
-    # Prometheus has evaluated the rules by itself as well.
+    # Also checks the results of Prometheus's own rule evaluation.
     for group in ask(url, "/api/v1/rules")["groups"]:
         for rule in group["rules"]:
             if rule["health"] == "err":
@@ -148,7 +148,7 @@ def check_run(directory, url):
                 wrong.append(f"alert {rule['name']} fires on a healthy cluster: {rule['alerts']}")
     if not alerts or not panels:
         wrong.append("no queries were found")
-    print(f"{count} queries tried, of {len(panels)} in panels and {len(alerts)} in alerts")
+    print(f"ran {count} queries: {len(panels)} from panels and {len(alerts)} from alerts")
     return wrong
 
 

@@ -1,4 +1,5 @@
-//! Generates the Rust types with a compiler written in Rust: no `protoc` has to be installed.
+//! Generates the protobuf and gRPC types with the pure-Rust compiler `protox`, so the build does
+//! not need `protoc`.
 
 use std::env;
 use std::error::Error;
@@ -24,14 +25,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=apache/rocketmq/v2/definition.proto");
 
     let descriptors = protox::compile(files, ["."])?;
-    // Served by gRPC reflection.
+    // The descriptors are embedded in the crate for gRPC reflection and request size checks.
     let out = PathBuf::from(env::var("OUT_DIR")?).join("descriptors.bin");
     fs::write(out, descriptors.encode_to_vec())?;
     let mut config = tonic_prost_build::Config::new();
     config.enable_type_names();
-    // Its own Debug hides the key.
+    // `Secret` has a hand-written `Debug` implementation that redacts the key.
     config.skip_debug([".raftmq.v1.Secret"]);
-    // Each part of an answer is moved many times on its way, and a message has 600 bytes of fields.
+    // Each item of the response stream is moved many times, and a message struct takes 600 bytes.
     config.boxed(".apache.rocketmq.v2.ReceiveMessageResponse.content.message");
     tonic_prost_build::configure()
         .bytes(".")

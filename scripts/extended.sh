@@ -14,7 +14,7 @@ chaos_shard() {
 }
 
 # Without OLD, the drill restarts this version. A debug build has a test-only feature level, so
-# the group can still rise by one level.
+# the group can still raise its feature level by one.
 upgrade_drill() {
     build_debug
     local old=${OLD:-$CARGO_TARGET_DIR/debug/raftmq} level
@@ -39,7 +39,7 @@ check_dependencies() {
 
 run_shard() {
     case $1 in
-    chaos-[1-3]) ## most failure drills, with our own and the official clients; needs root
+    chaos-[1-3]) ## most failure drills, with the built-in and the official clients; needs root
         build_client_drivers
         chaos_shard ci "${1#chaos-}/3"
         ;;
@@ -55,12 +55,12 @@ run_shard() {
     simulation) ## ten seeds of each directed plan, the seeds that once failed, and 60 more
         simulation/run.sh plans
         ;;
-    failover) ## ten leaders die under the official clients
+    failover) ## ten leader kills under load from the official clients
         build_client_drivers
         build_release
         cargo_workspace test --test failover -- --nocapture --test-threads 1
         ;;
-    client-failover) ## consumers and ordered producers, while a broker or a consumer dies
+    client-failover) ## consumers and ordered producers, while a broker or a consumer is killed
         build_client_drivers
         build_release
         cargo_workspace test --test clients -- --ignored --nocapture

@@ -11,7 +11,7 @@ source "$(dirname "$0")/common.sh"
 
 # The oldest RocksDB that has the C functions we call, as major * 100 + minor.
 ROCKSDB_MIN=708
-# From this version on, Go downloads the toolchain that go.mod asks for.
+# From this version on, Go downloads the toolchain that go.mod requires.
 GO_MIN=121
 packages=()
 

@@ -3,7 +3,7 @@
 //!
 //! Run with `make bench SUITE=limits PARTS=complexity`.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where it fails")]
+#![allow(clippy::unwrap_used, reason = "tests should panic on failure")]
 #![allow(missing_docs)]
 
 #[path = "../tests/cluster/mod.rs"]
@@ -34,7 +34,7 @@ use replica::commands;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
-/// Applies one entry, of which no command may be rejected. Returns how long it took.
+/// Applies one entry and returns the elapsed time. Panics if a command is rejected.
 fn apply(replica: &mut Replica, commands: impl IntoIterator<Item = Command>) -> Duration {
     let commands = Vec::from_iter(commands);
     let begin = Instant::now();
@@ -45,8 +45,8 @@ fn apply(replica: &mut Replica, commands: impl IntoIterator<Item = Command>) -> 
     took
 }
 
-/// Compares what an operation takes in a replica with few things and in one with many: in turn, so that
-/// other work disturbs both, and as often as it does.
+/// Asserts that `operation` is less than five times slower on the large replica than on the small
+/// one. The runs alternate, so that background load affects both, and repeat to filter out noise.
 fn costs_the_same(mut replicas: [Replica; 2], operation: impl Fn(&mut Replica) -> Duration) {
     let mut fastest = [Duration::MAX; 2];
     for round in 1..=20 {
@@ -58,7 +58,7 @@ fn costs_the_same(mut replicas: [Replica; 2], operation: impl Fn(&mut Replica) -
             return;
         }
     }
-    panic!("with few and with many: {fastest:?}");
+    panic!("cost grows with the state; fastest times (small, large): {fastest:?}");
 }
 
 #[test]
@@ -108,7 +108,8 @@ fn delete_group(name: &str) -> Command {
     Command::DeleteGroup(wire::DeleteGroup { name: name.to_owned() })
 }
 
-/// Compares the CPU time of the entry that deletes something, and of the next one, after `fill` has added few and many things.
+/// Asserts that the CPU time of `delete` and the following entry does not scale with the number of
+/// items that `fill` adds.
 fn deleting_costs_the_same(delete: &Command, fill: impl Fn(&mut Replica, u32)) {
     let measure = |count: u32| {
         let mut replica = Replica::new();
@@ -118,14 +119,14 @@ fn deleting_costs_the_same(delete: &Command, fill: impl Fn(&mut Replica, u32)) {
         apply(&mut replica, [Command::Renew(wire::Renew::default())]);
         time::of_thread().saturating_sub(begin)
     };
-    // A short time is easily disturbed.
+    // Short measurements are noisy, so allow several attempts.
     let mut times = Vec::new();
     let is_same = (0..5).any(|_| {
         let [few, many] = [1000, 10_000].map(measure);
         times.push((few, many));
         many < 4 * few
     });
-    assert!(is_same, "with few and with many: {times:?}");
+    assert!(is_same, "cost grows with the state; times (small, large): {times:?}");
 }
 
 #[test]
@@ -189,7 +190,7 @@ fn deleted_consumer_groups_do_not_slow_later_entries() {
     });
 }
 
-/// A replica with this many messages in one queue.
+/// Returns a replica with `count` messages in one queue.
 fn with_messages(count: u64) -> Replica {
     let mut replica = Replica::new();
     apply(&mut replica, [commands::topic("t", 1), commands::group("g", 1)]);
@@ -197,7 +198,7 @@ fn with_messages(count: u64) -> Replica {
     replica
 }
 
-/// Checks out all messages. With a client id they are kept for that client.
+/// Pops all messages. If `client_id` is not empty, that client owns the deliveries.
 fn check_out_all(replica: &mut Replica, client_id: &str) {
     let count = replica.state.read().view(&replica.store).queues(1)[0].max;
     let part = commands::fresh(0, count, &Vec::from_iter(0..count));
@@ -206,7 +207,7 @@ fn check_out_all(replica: &mut Replica, client_id: &str) {
     apply(replica, [Command::Checkout(checkout)]);
 }
 
-/// A replica with this many messages in flight.
+/// Returns a replica with `count` messages in flight.
 fn with_in_flight(count: u64, client_id: &str) -> Replica {
     let mut replica = with_messages(count);
     check_out_all(&mut replica, client_id);
@@ -215,7 +216,7 @@ fn with_in_flight(count: u64, client_id: &str) -> Replica {
 
 #[test]
 fn a_reset_costs_the_same_with_many_messages_in_flight() {
-    // In both it leaves at least as many deliveries in memory as one entry frees.
+    // In both replicas, the reset leaves at least as many stale deliveries as one entry frees.
     let replicas = [1000, 20_000].map(with_messages);
     costs_the_same(replicas, |replica| {
         check_out_all(replica, "stays");
@@ -244,7 +245,7 @@ fn a_client_that_leaves_costs_the_same_with_many_messages_in_flight() {
 
 #[test]
 fn a_client_that_leaves_after_a_reset_costs_the_same_however_much_it_had() {
-    // In both the reset leaves more deliveries in memory than one entry frees.
+    // In both replicas, the reset leaves more stale deliveries than one entry frees.
     costs_the_same([2000, 20_000].map(with_messages), |replica| {
         check_out_all(replica, "leaves");
         apply(replica, [commands::reset(0)]);
@@ -273,7 +274,7 @@ fn a_start_costs_the_same_however_many_messages_were_deleted() {
     });
 }
 
-/// Sends messages to topic `t`, one after the other.
+/// Sends messages to topic `t` sequentially.
 struct Sender {
     client: MessagingServiceClient<Channel>,
     sent: u64,
@@ -285,7 +286,7 @@ impl Sender {
         Self { client: cluster.client(0).await, sent: 0 }
     }
 
-    /// How many it sends in a second.
+    /// Sends for one second and returns the number of messages sent.
     async fn rate(&mut self) -> u64 {
         let (begin, before) = (Instant::now(), self.sent);
         while begin.elapsed() < Duration::from_secs(1) {
@@ -297,7 +298,7 @@ impl Sender {
         self.sent - before
     }
 
-    /// Sends until it reaches a fifth of the rate that it had `alone`, for 10 s at the most.
+    /// Asserts that the send rate reaches a fifth of the idle rate `alone` within 10 s.
     async fn goes_on(&mut self, alone: u64) {
         let mut best = 0;
         for _ in 0..10 {
@@ -306,11 +307,11 @@ impl Sender {
                 return;
             }
         }
-        panic!("{best} messages a second, {alone} alone");
+        panic!("send rate fell to {best} messages/s from a baseline of {alone}");
     }
 }
 
-/// Reads the page of metrics. Returns the number of consumptions on it.
+/// Scrapes the metrics endpoint. Returns the number of (consumer group, topic) pairs reported.
 async fn scrape(cluster: &Cluster) -> usize {
     let page = cluster.http_get(0, "/metrics").await;
     page.lines().filter(|line| line.starts_with("rocketmq_consumer_ready_messages{")).count()
@@ -318,7 +319,7 @@ async fn scrape(cluster: &Cluster) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn scrapes_with_many_consumptions_do_not_stop_sends() {
-    /// Topics, and groups that consume from all of them.
+    /// The number of topics, and of consumer groups that each consume all topics.
     const MANY: usize = 44;
     let cluster = Cluster::start(1).await;
     let mut sender = Sender::new(&cluster).await;
@@ -333,7 +334,7 @@ async fn scrapes_with_many_consumptions_do_not_stop_sends() {
             async move { cluster::receive(&mut client, &topic, &group, Duration::ZERO).await }
         });
         futures::future::join_all(receives).await;
-        // All groups lag behind.
+        // Give every consumer group a backlog.
         let messages = (0..8).map(|id| message(&topic, &id.to_string(), "body")).collect();
         cluster::send(&mut sender.client, messages).await;
     }
@@ -341,7 +342,7 @@ async fn scrapes_with_many_consumptions_do_not_stop_sends() {
     let scrapes = async { while scrape(&cluster).await == MANY * MANY {} };
     tokio::select! {
         () = sender.goes_on(alone) => (),
-        () = scrapes => panic!("some are missing on the page"),
+        () = scrapes => panic!("the scrape is missing consumer metrics"),
     }
 }
 
@@ -353,7 +354,7 @@ async fn many_pulls_of_one_group_wait_and_do_not_slow_sends() {
     let client = cluster.client(0).await;
     let mut waiting = JoinSet::new();
     cluster.create("quiet", "readers").await;
-    // A group may have any number of broadcasting consumers, each of which waits at each queue.
+    // A group may have any number of broadcasting consumers, and each long polls every queue.
     for _ in 0..2000 {
         let pull = v2::PullMessageRequest {
             group: Some(resource("readers")),
@@ -368,7 +369,7 @@ async fn many_pulls_of_one_group_wait_and_do_not_slow_sends() {
         let (mut client, pull) = (client.clone(), request(pull, PATIENCE));
         waiting.spawn(async move { client.pull_message(pull).await.is_ok() });
     }
-    // Until all have arrived.
+    // Wait for all pulls to reach the broker.
     tokio::time::sleep(Duration::from_secs(2)).await;
     sender.goes_on(alone).await;
     assert!(waiting.try_join_next().is_none(), "a pull did not wait");
@@ -388,7 +389,7 @@ async fn expensive_conditions_do_not_stop_sends() {
         let answer = cluster::send(&mut sender.client, (0..25).map(long).collect()).await;
         assert_eq!(code(&answer.status), Code::Ok);
     }
-    // Never true, which takes milliseconds to see for each message.
+    // This filter never matches, and takes milliseconds to evaluate for each message.
     let expression = ["p CONTAINS 'aab'"; 700].join(" OR ");
     let mut waiting = JoinSet::new();
     for number in 0..4 {
@@ -416,5 +417,5 @@ async fn expensive_conditions_do_not_stop_sends() {
         });
     }
     sender.goes_on(alone).await;
-    assert!(waiting.try_join_next().is_none(), "a receive did not look at all messages");
+    assert!(waiting.try_join_next().is_none(), "a receive ended before scanning all messages");
 }

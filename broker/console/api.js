@@ -1,19 +1,19 @@
-// Calls of the JSON API.
+// The client for the broker's JSON API.
 
 import { t } from './words.js';
 
-/** How long a node may take to show something. */
+/** The timeout for GET requests. */
 const SHOWN_WITHIN_MS = 30_000;
 
-/** What a path needs: each value is encoded. */
+/** A template tag that builds a URL path and percent-encodes each interpolated value. */
 export const path = (texts, ...values) =>
   String.raw({ raw: texts }, ...values.map(encodeURIComponent));
 
-/** The answer to a request, or an error with the sentence of the broker. */
+/** Sends a request and returns the parsed response. On failure, throws the broker's error message. */
 export async function request(verb, url, body) {
   const signal = verb === 'GET' ? AbortSignal.timeout(SHOWN_WITHIN_MS) : null;
   const [answer, text] = await fetch(url, { method: verb, body, signal }).then(async (it) => [it, await it.text()]).catch(() => {
-    throw new Error(t('This node does not answer. Open the console of another node.'));
+    throw new Error(t('This node is not responding. Open the console of another node.'));
   });
   const value = text && answer.headers.get('content-type') === 'application/json' ? JSON.parse(text) : null;
   if (answer.ok) {
@@ -25,7 +25,7 @@ export async function request(verb, url, body) {
   throw Object.assign(new Error(value?.error?.message ?? text), { status: answer.status });
 }
 
-/** What was given of some fields. */
+/** Returns the fields without the undefined and empty ones. */
 function given(fields) {
   const values = Object.entries(fields).filter(([, value]) => value !== undefined && value !== '');
   return Object.fromEntries(values);
@@ -36,11 +36,14 @@ export function get(url, fields = {}) {
   return request('GET', query ? `${url}?${query}` : url);
 }
 
-/** The same for messages: at most `count`, and fewer if they are too large for one answer. Adds the `count` that it came to. */
+/**
+ * Fetches up to `count` messages, and halves `count` while the response would be too large.
+ * The result includes the `count` that succeeded.
+ */
 export const getMessages = (url, fields, count) => get(url, { ...fields, count }).then((answer) => ({ ...answer, count }), (error) => {
   if (error.status !== 429 || count === 1) throw error;
   return getMessages(url, fields, Math.floor(count / 2));
 });
 
-/** Changes something: fields are in the body of the request. */
+/** Sends a mutating request with the fields as its JSON body. */
 export const change = (verb, url, fields = {}) => request(verb, url, JSON.stringify(given(fields)));

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Uses the console in a browser, against three broker processes with access control and under load.
+"""Tests the console in a browser, against three broker processes with access control and under load.
 
-    check.py RAFTMQ AXE.js DIRECTORY [PART...]      all parts, or those that are named; screenshots are left in DIRECTORY
-    TOPICS=200                                      instead of 10,000; there is a consumer group for every tenth
+    check.py RAFTMQ AXE.js DIRECTORY [PART...]      runs the named parts (default: all); saves screenshots in DIRECTORY
+    TOPICS=200                                      the number of topics (default: 10,000); every tenth has a group
 
-Every part also fails on an error in the browser's console that it does not expect.
+A part also fails on any unexpected error in the browser's JavaScript console.
 """
 
 import base64
@@ -42,7 +42,7 @@ PAGES = {
     "users": ("#/users", "checkout", "Topic:orders"),
     "api": ("#/api", "/v1/topics/{topic}/messages"),
 }
-# What the part that runs has found, and went on.
+# The non-fatal failures that the current part has recorded.
 wrong = []
 
 
@@ -57,7 +57,7 @@ def look(browser, name):
 
 
 def dialogs(browser, seen):
-    """Opens, one after the other, each dialog of a page whose button is not among those that were seen."""
+    """Opens each dialog of the page in turn and yields its button text. Skips the buttons in `seen`."""
     for text in browser.texts("main button[aria-haspopup=dialog]"):
         if text not in seen:
             seen.add(text)
@@ -68,7 +68,7 @@ def dialogs(browser, seen):
 
 
 def pages(browser, cluster):
-    """Each page, wide and light, and on a dark phone; there also each dialog."""
+    """Checks each page on a wide screen in light mode and on a phone in dark mode, and each dialog on the phone."""
     seen = set()
     for name, (address, *texts) in PAGES.items():
         browser.open(address)
@@ -76,7 +76,7 @@ def pages(browser, cluster):
         if name in ("overview", "group"):
             browser.counts(".plots svg:has(circle)", 2)
         if name == "message":
-            browser.press("What happened to it")
+            browser.press("Show history")
             browser.sees("stored as a dead letter")
         for screen in SCREENS:
             browser.screen(screen)
@@ -88,7 +88,7 @@ def pages(browser, cluster):
 
 
 def chinese(browser, cluster):
-    """No page and no dialog has English words, but for code and the terms that Chinese operators use."""
+    """Checks that no page or dialog has English text, except code and the terms that Chinese admins use."""
     outside_code = "//body//text()[not(ancestor::code or ancestor::pre or ancestor::noscript or ancestor::*[@lang][1][@lang='en'])]"
     terms = r"Leader|Tag|Key|Access key|Secret key|All, Pub.*"
 
@@ -116,7 +116,7 @@ def chinese(browser, cluster):
 
 
 def lists(browser, cluster):
-    """Pages, search as one types, and order."""
+    """Checks pagination, incremental search and sorting."""
     for address, count in [("#/topics", TOPICS), ("#/groups", TOPICS // 10)]:
         browser.open(address)
         for typed, row_count in [("tenant-", min(count, 50)), ("0001", 10), ("7", 1), ("x", 0)]:
@@ -134,7 +134,7 @@ def lists(browser, cluster):
 
 
 def topics(browser, cluster):
-    """Create, send a message of each type, change, delete."""
+    """Creates topics, sends a message of each type, then updates and deletes a topic."""
     here = cluster.here
     for kind, fields, stored in [
         ("fifo", {"message_group": "cart-7"}, {"message_group": "cart-7"}), ("priority", {"priority": "1"}, {"priority": 1}),
@@ -150,7 +150,7 @@ def topics(browser, cluster):
         assert message["system_properties"].items() >= {"tag": "new", "keys": ["a", "b"], **stored}.items(), message
         assert (base64.b64decode(message["body"]), message["user_properties"]) == (b"-1 'by hand'", {"color": "red"}), message
     browser.open("#/topics/new-normal")
-    browser.act("Change the topic", "update_topic", rate="500", queues="3", minutes="90")
+    browser.act("Edit the topic", "update_topic", rate="500", queues="3", minutes="90")
     assert here.get("topics/new-normal")["topic"].items() >= {"send_rate_max": 500, "queue_count": 3, "retention_ms": 5_400_000}.items()
     browser.sees("500/s", "90 min")
     browser.act("Delete the topic", "delete_topic", name="new-normal")
@@ -158,25 +158,25 @@ def topics(browser, cluster):
 
 
 def groups(browser, cluster):
-    """Create, change, reset offsets to each kind of place, delete."""
+    """Creates and updates a group, resets its offsets to each kind of position, and deletes it."""
     here = cluster.here
     browser.open("#/groups")
     browser.act("Create a consumer group", "create_group", name="archive", attempts="5", fifo=True)
     assert here.get("groups/archive")["group"].items() >= {"max_attempts": 5, "fifo": True}.items()
-    browser.act("Change the limits", "update_group", rate="200", attempts="9")
+    browser.act("Edit limits", "update_group", rate="200", attempts="9")
     assert here.get("groups/archive")["group"].items() >= {"max_attempts": 9, "receive_rate_max": 200}.items()
     cluster.receive("archive", "payments")
     for offset, place in [(0, {"to": "first"}), (3, {"to": "last"}), (1, {"to": "offset", "offset": "1", "queue": "0"}), (0, {"to": "time", "at": "2020-01-01T00:00"})]:
         command = browser.act("Reset offsets", "reset_offset", preview="From", topic="payments", **place)
         assert [it["next_offset"] for it in here.get("groups/archive")["progress"]] == [offset], place
-        # Without it, the command would do it in all broker groups.
+        # Without this option, the command would reset the offsets in all broker groups.
         assert "--broker-group broker-a" in command
     browser.act("Delete the consumer group", "delete_group", name="archive")
     assert here.status("GET", "groups/archive") == 404
 
 
 def messages(browser, cluster):
-    """Find in each way, read in each form; large bodies, and numbers with more digits than JavaScript has."""
+    """Checks each search mode and body view, large bodies, and numbers beyond JavaScript's precision."""
     here = cluster.here
     here.post("topics", {"name": "invoices", "queue_count": 2})
     ids = [here.post(f"topics/invoices/messages?keys=invoice-{it}", {"id": 1234567890123456700 + it})["message_id"] for it in range(30)]
@@ -194,9 +194,9 @@ def messages(browser, cluster):
     for form, text in [("Bytes", "7b 22 69 64"), ("Text", '{"id": 1234567890123456708}'), ("JSON", '{\n  "id": 1234567890123456708\n}')]:
         browser.press(form)
         browser.sees(text, within=".message pre")
-    browser.press("What happened to it")
-    until("the history", lambda: browser.texts(".history strong") == ["stored", "handed out", "acknowledged"])
-    # Together they are too large for one answer, so that the page has to ask for fewer.
+    browser.press("Show history")
+    until("the history", lambda: browser.texts(".history strong") == ["stored", "delivered", "acknowledged"])
+    # These messages are too large for one response, so the page must request fewer.
     here.post("topics", {"name": "scans", "queue_count": 1})
     for _ in range(3):
         here.post("topics/scans/messages", b"x" * (3 << 20))
@@ -206,7 +206,7 @@ def messages(browser, cluster):
 
 
 def dead_letters(browser, cluster):
-    """Browse, filter, read the reason; send back and purge one, and all that pass a filter."""
+    """Browses and filters dead letters, reads the reason, and redrives and purges them singly and in bulk."""
     cluster.dead_letters("refunder", "refunds", 30)
     counts = lambda: (cluster.dead_count("refunder"), cluster.here.get("topics/refunds")["queues"][0]["max_offset"])
     browser.open("#/dead-letters")
@@ -214,8 +214,8 @@ def dead_letters(browser, cluster):
     browser.press("Load more")
     browser.counts(".message", 30)
     browser.press("Show the reason")
-    browser.sees("refunder gave up on it at attempt 1", "did not acknowledge it in time")
-    for button, request, expected in [("Send back", "redrive_dead_letters", (29, 31)), ("Purge", "purge_dead_letters", (28, 31))]:
+    browser.sees("refunder dead-lettered the message at attempt 1", "did not acknowledge it in time")
+    for button, request, expected in [("Redrive", "redrive_dead_letters", (29, 31)), ("Purge", "purge_dead_letters", (28, 31))]:
         first = browser.texts(".message > strong")[0]
         browser.act(button, request, of=first)
         assert counts() == expected and first not in browser.texts(".message > strong"), counts()
@@ -223,14 +223,14 @@ def dead_letters(browser, cluster):
     browser.press("Filter")
     browser.counts(".message", 14)
     begun = time.monotonic()
-    browser.act("Send back all", "redrive_dead_letters", preview="14 messages", rate="10")
+    browser.act("Redrive all", "redrive_dead_letters", preview="14 messages", rate="10")
     assert counts() == (14, 45) and time.monotonic() - begun > 2, counts()
     browser.act("Purge all", "purge_dead_letters", preview="14 messages", tags="wire")
     assert counts() == (0, 45), counts()
 
 
 def pending(browser, cluster):
-    """Filter, turn pages, recall."""
+    """Filters and paginates delayed messages, and recalls one."""
     here = cluster.here
     here.post("topics", {"name": "renewals", "message_types": ["DELAY"]})
     ids = in_parallel(lambda it: here.post(f"topics/renewals/messages?delay_ms={(it + 1) * 3_600_000}", b"renew")["message_id"], range(60))
@@ -247,7 +247,7 @@ def pending(browser, cluster):
 
 
 def users(browser, cluster):
-    """Each change of a user shows in what that user may do."""
+    """Checks that each change to a user takes effect on that user's requests."""
     def sends(status, secret="first-secret"):
         until(f"status {status}", lambda: cluster.here.status("POST", "topics/orders/messages", fields=b"{}", keys=f"kiosk:{secret}") == status)
 
@@ -262,16 +262,16 @@ def users(browser, cluster):
     sends(200)
     browser.act("Delete", "update_policies", of="kiosk, Topic:ord*")
     sends(403)
-    browser.act("Change", "update_user", of="kiosk", key="second-secret", is_super=True)
+    browser.act("Edit", "update_user", of="kiosk", key="second-secret", is_super=True)
     sends(200, "second-secret")
     browser.act("Delete", "delete_user", of="kiosk", name="kiosk")
     sends(401, "second-secret")
 
 
 def access(browser, cluster):
-    """Other sites, the content policy, signing out and in, and a user who may do little."""
+    """Checks cross-site requests, the Content Security Policy, signing out and in, and a restricted user."""
     here = cluster.here
-    # Another port of the same host is the hard case: the browser sends the cookie along.
+    # Another port on the same host is the hardest case, because the browser includes the cookie.
     browser.driver.get(f"http://{cluster.follower().http}/metrics")
     browser.js("fetch(arguments[0], { method: 'POST', mode: 'no-cors', credentials: 'include', body: arguments[1] }).then(() => {})",
                f"http://{here.http}/v1/topics", '{"name": "forged"}')
@@ -287,7 +287,7 @@ def access(browser, cluster):
     browser.sees("Sign in", within="h1")
     look(browser, "sign-in")
     browser.driver.add_cookie(cookie)
-    assert browser.js("fetch('v1/topics').then((it) => it.status)") == 401, "the session outlives signing out"
+    assert browser.js("fetch('v1/topics').then((it) => it.status)") == 401, "the session is still valid after signing out"
     browser.sign_in(secret="wrong-secret")
     browser.counts("[role=alert]", 1)
     browser.sign_in("checkout", SECRET)
@@ -301,7 +301,7 @@ def access(browser, cluster):
 
 
 def fresh(browser, cluster):
-    """A new broker without access control: empty pages, and only figures for those who may come from elsewhere."""
+    """Checks a new broker without access control: empty pages, and read-only access under a non-local host name."""
     node = Node(cluster, 9, [9])
     until("the new broker", lambda: node.get("users"))
     for name, text in [("", "First steps"), ("topics", "Create one"), ("groups", "Create one"), ("messages", "Enter a topic"),
@@ -310,7 +310,7 @@ def fresh(browser, cluster):
         browser.sees(text)
         look(browser, f"empty-{name or 'overview'}")
     browser.open("#/topics", node.http.replace("127.0.0.1", OTHER_NAME))
-    browser.sees("only shows figures", within="body")
+    browser.sees("only shows statistics", within="body")
     assert not browser.texts("main button")
     assert browser.js("fetch('v1/topics', { method: 'POST', body: '{\"name\": \"a\"}' }).then((it) => it.status)") == 403
     browser.expect_errors("status of 403")
@@ -319,7 +319,7 @@ def fresh(browser, cluster):
 
 
 def keyboard(browser, cluster):
-    """A topic is created without a mouse. New figures move neither the focus nor a table."""
+    """Creates a topic without a mouse, and checks that a refresh preserves the focus and the scroll position."""
     def keys(*typed):
         ActionChains(browser.driver).send_keys(*typed).perform()
 
@@ -340,12 +340,12 @@ def keyboard(browser, cluster):
     tab_to("Remove")
     state = "[document.activeElement.ariaLabel, document.querySelector('.scroll').scrollLeft]"
     before = browser.js(f"(document.querySelector('.scroll').isOld = true, {state})")
-    until("new figures", lambda: not browser.js("document.querySelector('.scroll').isOld"))
+    until("a refresh", lambda: not browser.js("document.querySelector('.scroll').isOld"))
     assert browser.js(state) == before and before[1] > 0, before
 
 
 def speed(browser, cluster):
-    """Time until each page is complete, size, and what open consoles cost a sender. Times are medians."""
+    """Measures median page load times, the asset size, and the effect of open consoles on send latency."""
     here = cluster.here
     for name, (address, *_) in PAGES.items():
         measured(f"console_page_{name}_ms", median(browser.open(address) for _ in range(5)))
@@ -362,7 +362,7 @@ def speed(browser, cluster):
             here.call("GET", path)
         return 1000 * (time.monotonic() - begun)
 
-    print(f"  for comparison, a page of one word: {median(empty_page_ms() for _ in range(5)):.0f} ms")
+    print(f"  for comparison, a one-word page: {median(empty_page_ms() for _ in range(5)):.0f} ms")
     browser.expect_errors("favicon.ico")
     measured("console_overview_requests_ms", median(answers_ms() for _ in range(5)))
     size = sum(len(gzip.compress(here.call("GET", f"/{file}").encode())) for file in files)
@@ -370,7 +370,7 @@ def speed(browser, cluster):
     assert size < 300_000
 
     def send_ms():
-        """For two refreshes of the pages."""
+        """Returns the send latencies during two page refresh intervals."""
         times, end = [], time.monotonic() + 6
         while (begun := time.monotonic()) < end:
             here.post("topics/tenant-00001-events/messages", b"x" * 200)
@@ -378,7 +378,7 @@ def speed(browser, cluster):
         return times
 
     def refresh(stop):
-        """Ten times as often as a page does. Browsers would take the processors from the brokers."""
+        """Polls ten times as often as a page does. Real browsers would compete with the brokers for CPU."""
         while not stop.wait(0.3):
             for path in ["overview", "topics?count=50", "groups?count=50"]:
                 here.get(path)
@@ -401,7 +401,7 @@ def speed(browser, cluster):
 
 
 def nodes(browser, cluster):
-    """Hand leadership over; add, remove and replace a node."""
+    """Transfers leadership, then adds, removes and replaces a node."""
     def started(number):
         node = cluster.add(number)
         until(f"node {number}", lambda: node.status("GET", "openapi.json"))
@@ -429,7 +429,7 @@ def nodes(browser, cluster):
 
 
 def failover(browser, cluster):
-    """The leader is killed while the overview is open at another node. Then the node of a page is killed."""
+    """Kills the leader while the overview is open on another node, then kills the node that serves the page."""
     if cluster.leader() is cluster.here:
         cluster.here.post("cluster/leader", {"to_node_id": cluster.follower().number})
     old = until("another leader", lambda: cluster.leader() is not cluster.here and cluster.leader())
@@ -438,7 +438,7 @@ def failover(browser, cluster):
     browser.js("window.isSamePage = true")
     old.kill()
     begun = time.monotonic()
-    browser.sees("0 of 3 nodes may fail", f"{old.name}: does not answer")
+    browser.sees("0 of 3 nodes may fail", f"{old.name}: unreachable")
     until("the new leader on the page", lambda: (new := cluster.leader()) and new.name in browser.texts(".figures")[0])
     measured("console_shows_new_leader_ms", 1000 * (time.monotonic() - begun))
     look(browser, "overview-after-kill")
@@ -447,7 +447,7 @@ def failover(browser, cluster):
     assert browser.js("window.isSamePage")
     browser.enter(old)
     old.kill()
-    browser.sees("This node does not answer", within="[role=alert]")
+    browser.sees("This node is not responding", within="[role=alert]")
     old.start()
     browser.sees("Sign in", within="h1")
     browser.expect_errors("ERR_CONNECTION", "ERR_EMPTY_RESPONSE", "status of 401", "status of 503")
@@ -474,7 +474,7 @@ def passes(part, browser, cluster):
 def main(raftmq, axe, screenshots, *names):
     known = {part.__name__: part for part in PARTS}
     if not known.keys() >= set(names):
-        sys.exit(f"the parts are: {' '.join(known)}")
+        sys.exit(f"unknown part; expected any of: {' '.join(known)}")
     screenshots = pathlib.Path(screenshots)
     screenshots.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as directory:

@@ -1,4 +1,4 @@
-// Nodes; users and what they may do.
+// The Nodes page, and the Users page with access policies.
 
 import { change, get, path } from './api.js';
 import { health, leader, troubles } from './overview.js';
@@ -12,24 +12,24 @@ const pause = () => new Promise((resolve) => setTimeout(resolve, ASK_AGAIN_MS));
 function handOver(node) {
   ask({
     title: t('Transfer leadership'),
-    about: t('{0} leads then. Sends wait for a moment.', node.broker_name),
+    about: t('{0} will become the leader. Sends pause briefly.', node.broker_name),
     typed: () => commandHere('cluster', 'transfer-leader', '--to', node.node_id),
     run: async () => void await change('POST', 'v1/cluster/leader', { to_node_id: node.node_id }),
   });
 }
 
-/** A new node, perhaps in the place of another one. */
+/** Opens the dialog that adds a node. If `replaced` is given, the new node replaces that node. */
 function add(replaced) {
   ask({
     title: replaced ? t('Replace the node') : t('Add a node'),
-    about: t('Start it first, with an empty disk and a node id that no other node has or had.'),
-    fields: { address: { label: t('Its peer port, as host:port') } },
+    about: t('Start the new node first, with an empty disk and a node id that has never been used.'),
+    fields: { address: { label: t('Peer address (host:port)') } },
     typed: ({ address }) => commandHere('cluster', ...(replaced ? ['replace-node', replaced.node_id] : ['add-node']), address || 'HOST:8082'),
     run: async ({ address }, say) => {
       for (let has_begun = false; ; has_begun = true) {
         const added = await change('POST', 'v1/cluster/nodes', { peer_address: address, replaced_node_id: replaced?.node_id, has_begun });
         if (added.done) return;
-        const text = t('It lacks {0} of {1} entries. The cluster continues if you leave the page.', number(added.lag_entries), number(added.log_entries));
+        const text = t('The node has {0} of {1} log entries left to copy. The operation continues if you leave this page.', number(added.lag_entries), number(added.log_entries));
         if (!say(text)) return;
         await pause();
       }
@@ -39,11 +39,11 @@ function add(replaced) {
 
 const remove = (node) => askToDelete(t('Remove the node'), node.broker_name, commandHere('cluster', 'remove-node', node.node_id), async (say) => {
   await change('DELETE', path`v1/cluster/nodes/${node.node_id}`);
-  // The node of this console lists itself also when it is no member.
+  // The node that serves this console lists itself even after it has left the group.
   const isThere = async () => (await get('v1/cluster')).members.some((it) => it.node_id === node.node_id && it.peer_address && it.status?.membership !== 'none');
   const until = Date.now() + REMOVED_WITHIN_MS;
-  while (say(t('The node is leaving. The cluster continues if you leave the page.')) && await isThere()) {
-    if (Date.now() > until) throw new Error(t('The node has not left yet. The cluster continues to remove it: see the list of nodes.'));
+  while (say(t('Removing the node. The operation continues if you leave this page.')) && await isThere()) {
+    if (Date.now() > until) throw new Error(t('The node has not left yet. The removal continues in the background; check the node list.'));
     await pause();
   }
 });
@@ -51,7 +51,7 @@ const remove = (node) => askToDelete(t('Remove the node'), node.broker_name, com
 const ROLES = { leader: t('leader'), follower: t('follower'), candidate: t('candidate'), learner: t('learner') };
 
 function role({ status, leaving, replaces }) {
-  const remark = (leaving && t('leaving')) || (replaces && t('replaces node {0}', replaces)) || (status?.membership === 'none' && t('no member'));
+  const remark = (leaving && t('leaving')) || (replaces && t('replaces node {0}', replaces)) || (status?.membership === 'none' && t('not a member'));
   return [ROLES[status?.role] ?? '–', remark ? h('small', {}, remark) : null];
 }
 
@@ -77,7 +77,7 @@ export function nodes() {
   return [h('h1', {}, t('Nodes')), action(t('Add a node'), () => add()), live(() => get('v1/cluster'), draw).box];
 }
 
-/** A secret key that nobody has. */
+/** Generates a random 128-bit secret key. */
 const secretKey = () => [...crypto.getRandomValues(new Uint8Array(16))].map((byte) => byte.toString(16).padStart(2, '0')).join('');
 
 function createUser() {
@@ -85,8 +85,8 @@ function createUser() {
     title: t('Create a user'),
     fields: {
       name: { label: t('Access key'), hint: t('Letters, digits and % | - _') },
-      key: { label: t('Secret key'), value: secretKey(), minlength: 6, hint: t('Note it down: it is not shown again.') },
-      is_super: { label: t('May do everything'), type: 'checkbox' },
+      key: { label: t('Secret key'), value: secretKey(), minlength: 6, hint: t('Save this key now. It will not be shown again.') },
+      is_super: { label: t('Super user (all permissions)'), type: 'checkbox' },
     },
     typed: ({ name, key, is_super }) => command('user', 'create', name || 'NAME', '--secret-key', key, ...(is_super ? ['--super'] : [])),
     run: async ({ name, key, is_super }) => void await change('POST', 'v1/users', { name, secret: { key }, is_super: is_super === 'on' }),
@@ -95,11 +95,11 @@ function createUser() {
 
 function updateUser(user) {
   ask({
-    title: t('Change the user'),
+    title: t('Edit the user'),
     about: user.name,
     fields: {
-      key: { label: t('New secret key; empty: it stays'), minlength: 6, optional: true, autocomplete: 'off' },
-      is_super: { label: t('May do everything'), type: 'checkbox', value: user.is_super },
+      key: { label: t('New secret key (leave empty to keep the current key)'), minlength: 6, optional: true, autocomplete: 'off' },
+      is_super: { label: t('Super user (all permissions)'), type: 'checkbox', value: user.is_super },
     },
     typed: ({ key, is_super }) => command('user', 'update', user.name, ...option('--secret-key', key), '--super', is_super === 'on'),
     run: async ({ key, is_super }) => void await change('PATCH', path`v1/users/${user.name}`, { secret: key && { key }, is_super: is_super === 'on' }),
@@ -123,11 +123,11 @@ const words = (text) => text.split(',').map((word) => word.trim()).filter(Boolea
 function addPolicy(user) {
   ask({
     title: t('Add a policy'),
-    about: t('{0} may do what a policy allows, and no policy denies.', user.name),
+    about: t('{0} may perform an action if a policy allows it and no policy denies it.', user.name),
     fields: {
       resource: { label: t('Resource'), value: 'Topic:', hint: t('Topic:NAME, Group:NAME or Cluster:NAME, with * at the end of a prefix; or * for everything') },
       actions: { label: t('Actions'), value: 'Pub', hint: 'All, Pub, Sub, Create, Update, Delete, Get, List' },
-      source_ips: { label: t('Only from these networks'), optional: true, hint: '10.0.0.0/8, 192.168.1.7' },
+      source_ips: { label: t('Source networks'), optional: true, hint: '10.0.0.0/8, 192.168.1.7' },
       decision: { label: t('Decision'), options: { allow: t('allow'), deny: t('deny') } },
     },
     typed: ({ resource, actions, source_ips, decision }) => command('policy', 'create', user.name, '--resources', resource, '--actions', words(actions).join(','),
@@ -140,7 +140,7 @@ function addPolicy(user) {
 function removePolicy(user, { resource }) {
   ask({
     title: t('Delete the policy'),
-    about: t('What {0} may do with {1}, and what it may not.', user.name, resource),
+    about: t('Deletes the allow and deny rules of {0} for {1}.', user.name, resource),
     typed: () => command('policy', 'delete', user.name, '--resources', resource),
     run: async () => void await change('POST', path`v1/users/${user.name}/policies`, { removed: [resource] }),
   });
@@ -150,13 +150,13 @@ export function users() {
   const policy = (user, it) => h('div', {}, `${it.deny ? t('denied') : t('allowed')}: ${it.actions.join(', ')} – ${it.resource}`,
     it.source_ips.length > 0 && ` (${it.source_ips.join(', ')})`, ' ', action(t('Delete'), () => removePolicy(user, it), `${user.name}, ${it.resource}`));
   const row = (user) => [
-    user.name, user.is_super ? t('everything') : user.policies.map((it) => policy(user, it)), user.disabled ? t('disabled') : t('enabled'),
-    [action(t('Add a policy'), () => addPolicy(user), user.name), ' ', action(t('Change'), () => updateUser(user), user.name), ' ',
+    user.name, user.is_super ? t('all permissions') : user.policies.map((it) => policy(user, it)), user.disabled ? t('disabled') : t('enabled'),
+    [action(t('Add a policy'), () => addPolicy(user), user.name), ' ', action(t('Edit'), () => updateUser(user), user.name), ' ',
       action(user.disabled ? t('Enable') : t('Disable'), () => disable(user), user.name), ' ', action(t('Delete'), () => removeUser(user.name), user.name)],
   ];
   return [
     h('h1', {}, t('Users')), action(t('Create a user'), createUser),
-    // Loaded once: each request for the users is a line in the audit log.
+    // Not refreshed, because each request for the user list is written to the audit log.
     live(() => get('v1/users'), ({ users: found }) => table(t('Users'), [t('User'), t('May do'), t('State'), ''], found.map(row),
       t('None. Create a super user first, then set require_auth = true and restart the nodes one by one.')), 0).box,
   ];

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Does an operator's daily tasks in a console, and prints a Markdown table of clicks, filled fields and seconds.
+"""Performs daily admin tasks in a console, and prints a Markdown table of clicks, filled fields and seconds.
 
-    compare.py raftmq|rocketmq|rabbitmq URL      the URL names 127.0.0.1
+    compare.py raftmq|rocketmq|rabbitmq URL      the URL's host must be 127.0.0.1
 
-Each task begins on the start page, signed in, with nothing remembered. Its time runs from the first click until the result
+Each task begins on the start page, signed in, with no saved state. Its time runs from the first click until the result
 is visible, and is the median of three rounds. It includes the driver's work, but no time to read or think. Typing or
 choosing a value counts as one field and no click.
 
@@ -11,7 +11,7 @@ Start the product first, with fresh data:
     raftmq      raftmq dev
     rocketmq    a name server, a broker, and RocketMQ Dashboard 2.1.0
     rabbitmq    RabbitMQ 3.10 with the plugins rabbitmq_management and rabbitmq_shovel_management
-It must have these, for N = 0, 1, 2. In RabbitMQ, each of them is a queue.
+Create the following for N = 0, 1, 2. In RabbitMQ, each of them is a queue.
     tenant-00000-events to tenant-00999-events      topics
     web-orders      a topic with 137 messages that contain "EUR"
     web-billing-N   a consumer group that has consumed none of them
@@ -43,7 +43,7 @@ for (let it; it = found.iterateNext();) if (it.checkVisibility({ visibilityPrope
 """
 
 
-# A step is its kind, the XPath of an element that it waits for, and what it does with that.
+# A step is a tuple of its kind, the XPath of the element to wait for, and the action on that element.
 CONFIRM = "click", None, None  # OK in the browser's own dialog.
 
 
@@ -64,7 +64,7 @@ def press(text, within=""):
 
 
 def raftmq(n):
-    """The steps to the start page, and those of each task, or why it cannot be done."""
+    """Returns the steps to reach the start page, and each task's steps or the reason why the task is impossible."""
     field = lambda name, text: fill(f"//*[@name='{name}']", text)
     find = lambda page, name: [press(page, "//nav"), fill("//*[@id='search']", name), see(f"//tbody[count(tr)=1]//a[.='{name}']")]
     billing, submit = f"web-billing-{n}", click("//dialog//button[@type='submit'][not(@disabled)]")
@@ -79,7 +79,7 @@ def raftmq(n):
         SEND: [*find("Topics", TOPIC), press(TOPIC), press("Send a message"), field("body", "hello"), submit, see("//pre[.='hello']")],
         RESET: [*find("Consumer groups", billing), press(billing), press("Reset offsets"), field("to", "last"), *confirm,
                 see("//body[not(.//dialog)]//dt[.='Lag']/following-sibling::dd[1][.='0']")],
-        SEND_BACK: [press("Dead letters", "//nav"), press(f"web-fraud-{n}"), press("Send back all"), *confirm,
+        SEND_BACK: [press("Dead letters", "//nav"), press(f"web-fraud-{n}"), press("Redrive all"), *confirm,
                     see("//body[not(.//dialog)]//main//*[.='None.']")],
     }
 
@@ -92,7 +92,7 @@ def rocketmq(n):
     choose = lambda path, name: [fill(path, name), click(f"//*[contains(@class, 'ant-select-item-option')][@title='{name}']", "choice")]
     only = lambda name: see(f"//tbody[count(tr[@data-row-key])=1]//td[.='{name}']")
     find = lambda name: [menu("Topic"), fill(field("Topic", "//*[@id='deployHistoryList']"), name), only(name)]
-    # The time range of a search begins and ends at last midnight, until one changes it.
+    # By default, the search range both starts and ends at the previous midnight.
     search = [fill(field("End"), f"{Keys.CONTROL}a{Keys.NULL}{date.today() + timedelta(1)} 00:00:00\n"), press("Search")]
     billing = f"web-billing-{n}"
     return [see("//canvas"), loaded], {
@@ -107,7 +107,7 @@ def rocketmq(n):
         RESET: [*find("web-orders"), press("Skip Message Accumulate"), *choose(field("SubscriptionGroup", dialog), billing),
                 click("//*[@class='ant-modal-title']", "choice"),  # The open list covers the button.
                 press("Commit"), see(f"{dialog}[contains(., 'ResetResult')]//td[.='{billing}']")],
-        # The broker has them, but the page DLQMessage shows none, also with an end time of tomorrow.
+        # The dead letters exist, but the DLQMessage page shows none, even with tomorrow as the end time.
         SEND_BACK: "offered, but its search found no dead letters",
     }
 
@@ -148,7 +148,7 @@ def perform(driver, steps):
             element = driver.execute_script(FIRST_VISIBLE, path)
             return element and (action(element) or True)
         except (ElementClickInterceptedException, ElementNotInteractableException):
-            return False  # It still moves, or is covered.
+            return False  # The element is still animating, or is covered.
 
     begun = time.monotonic()
     for _, path, action in steps:

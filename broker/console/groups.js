@@ -1,4 +1,4 @@
-// Consumer groups: the list, and one of them.
+// The consumer group list and detail pages.
 
 import { change, get, path } from './api.js';
 import { action, ask, askToDelete, command, commandHere, duration, figures, h, link, live, note, number, option, pages, plots, rate, ROWS_MAX, table } from './view.js';
@@ -9,7 +9,7 @@ function create() {
     title: t('Create a consumer group'),
     fields: {
       name: { label: t('Name'), hint: t('Letters, digits and % | - _') },
-      attempts: { label: t('Deliveries before a message becomes a dead letter'), type: 'number', value: 17, min: 1, max: 1000 },
+      attempts: { label: t('Maximum delivery attempts before dead-lettering'), type: 'number', value: 17, min: 1, max: 1000 },
       fifo: { label: t('Deliver each message group in order'), type: 'checkbox' },
     },
     typed: ({ name, attempts, fifo }) => command('group', 'create', name || 'NAME', '--max-attempts', attempts, ...(fifo ? ['--fifo'] : [])),
@@ -22,10 +22,10 @@ function create() {
 
 function limits(group) {
   ask({
-    title: t('Change the limits'),
+    title: t('Edit limits'),
     fields: {
-      rate: { label: t('Messages that may be received each second; 0: no limit'), type: 'number', min: 0, value: group.receive_rate_max },
-      attempts: { label: t('Deliveries before a message becomes a dead letter'), type: 'number', min: 1, max: 1000, value: group.max_attempts },
+      rate: { label: t('Receive rate limit in messages per second (0: unlimited)'), type: 'number', min: 0, value: group.receive_rate_max },
+      attempts: { label: t('Maximum delivery attempts before dead-lettering'), type: 'number', min: 1, max: 1000, value: group.max_attempts },
     },
     typed: (values) => command('group', 'update', group.name, '--receive-rate', values.rate, '--max-attempts', values.attempts),
     run: async (values) => void await change('PATCH', path`v1/groups/${group.name}`, { receive_rate_max: Number(values.rate), max_attempts: Number(values.attempts) }),
@@ -47,14 +47,14 @@ function reset(group, topics) {
   };
   ask({
     title: t('Reset offsets'),
-    about: t('The group continues at the new offset: it skips earlier messages, and receives later ones again.'),
+    about: t('The group resumes at the new offset. Earlier messages are skipped, and later messages are redelivered.'),
     fields: {
       topic: { label: t('Topic'), options: Object.fromEntries(topics.map((topic) => [topic, topic])) },
-      lite_topic: { label: t('Lite topic, for topics that have them'), optional: true },
-      queue: { label: t('Queue; empty: all'), type: 'number', min: 0, optional: true },
+      lite_topic: { label: t('Lite topic (only for topics of type lite)'), optional: true },
+      queue: { label: t('Queue (leave empty for all queues)'), type: 'number', min: 0, optional: true },
       to: { label: t('To'), options: { first: t('the first message'), last: t('the end'), time: t('a time'), offset: t('an offset') } },
-      at: { label: t('Time, if chosen'), type: 'datetime-local', step: 1, optional: true },
-      offset: { label: t('Offset, if chosen'), type: 'number', min: 0, value: 0, optional: true },
+      at: { label: t('Time (when resetting to a time)'), type: 'datetime-local', step: 1, optional: true },
+      offset: { label: t('Offset (when resetting to an offset)'), type: 'number', min: 0, value: 0, optional: true },
     },
     typed: (values) => commandHere('group', 'reset-offset', group, '--topic', values.topic, '--to', place(values) || 'TIME', ...option('--lite-topic', values.lite_topic), ...option('--queue', values.queue), '--execute'),
     preview: async (values) => {
@@ -71,11 +71,11 @@ const remove = (name) => askToDelete(t('Delete the consumer group'), name, comma
   return '#/groups';
 });
 
-/** Of a queue: what is not consumed. */
+/** Returns the number of unconsumed messages in a queue. */
 const behind = (queue) => queue.ready_count + queue.inflight_count + queue.held_count;
 
 function one(name) {
-  // A follower learns of a new group a moment after it was created.
+  // Errors are ignored, because a follower learns of a new group shortly after its creation.
   const past = () => get(path`v1/groups/${name}/lag`).catch(() => ({ samples: [] }));
   const summary = ({ group, progress, clients, filters, refused, expired }) => {
     const topics = [...new Set(progress.map((queue) => queue.topic))];
@@ -83,39 +83,39 @@ function one(name) {
     const total = progress.reduce((sum, queue) => sum + behind(queue), 0);
     return [
       refused && note(refused, 'bad'),
-      total > 0 && !clients.some((client) => client.alive) && note(t('Messages wait and no consumer is connected.'), 'bad'),
+      total > 0 && !clients.some((client) => client.alive) && note(t('Messages are waiting, but no consumer is connected.'), 'bad'),
       expired.map(({ topic, count, last_ms_ago }) => note([
-        t('{0} messages of {1} were deleted before this group consumed them, the last {2} ago.', number(count), topic, duration(last_ms_ago)), ' ',
-        link(t('Keep them longer'), 'topics', topic)], 'bad')),
-      several.map(({ topic, expressions }) => note(t('Members receive from {0} with different filters: {1}', topic, expressions.join(', ')))),
+        t('{0} messages of {1} expired before this group consumed them, most recently {2} ago.', number(count), topic, duration(last_ms_ago)), ' ',
+        link(t('Increase the retention'), 'topics', topic)], 'bad')),
+      several.map(({ topic, expressions }) => note(t('Members subscribe to {0} with different filters: {1}', topic, expressions.join(', ')))),
       h('p', { class: 'row' }, topics.length > 0 && action(t('Reset offsets'), () => reset(name, topics)),
-        action(t('Change the limits'), () => limits(group)), link(t('Dead letters'), 'dead-letters', name),
+        action(t('Edit limits'), () => limits(group)), link(t('Dead letters'), 'dead-letters', name),
         action(t('Delete the consumer group'), () => remove(name))),
       figures({
         [t('Lag')]: number(total),
         [t('Oldest message')]: duration(progress.reduce((most, queue) => Math.max(most, queue.lag_ms), 0)),
-        [t('Deliveries of a message')]: t('at most {0}', group.max_attempts),
-        [t('Limit')]: group.receive_rate_max ? rate(group.receive_rate_max) : '–',
+        [t('Delivery attempts')]: t('at most {0}', group.max_attempts),
+        [t('Rate limit')]: group.receive_rate_max ? rate(group.receive_rate_max) : '–',
       }),
     ];
   };
   const details = ({ progress, clients }) => {
-    // Of more than a table shows, those with the highest lag.
+    // If the table will be truncated, it shows the queues with the highest lag.
     if (progress.length > ROWS_MAX) progress.sort((one, other) => behind(other) - behind(one));
     return [
       h('h2', {}, t('Members')),
       table(t('Members'), [t('Client'), t('Address'), t('Language'), t('Version'), t('Kind'), `>${t('In flight')}`, t('Last seen')],
         clients.map((client) => [client.client_id, client.address, client.language, client.version, client.client_type, number(client.kept_count),
           client.alive ? t('connected') : t('{0} ago', duration(client.last_seen_ms_ago))]),
-        t('Nobody is connected. Start a consumer with this group.')),
+        t('No consumer is connected. Start a consumer with this group.')),
       h('h2', {}, t('Queues')),
       table(t('Queues'), [t('Topic'), t('Queue'), `>${t('Next offset')}`, `>${t('Ready')}`, `>${t('In flight')}`, `>${t('Again')}`, `>${t('Held back')}`, `>${t('Oldest message')}`],
         progress.map((queue) => [link(queue.topic, 'topics', queue.topic), queue.lite_topic_count ? t('{0} lite topics', number(queue.lite_topic_count)) : queue.queue_id,
           number(queue.next_offset), number(queue.ready_count), number(queue.inflight_count), number(queue.retry_count), number(queue.held_count), duration(queue.lag_ms)]),
-        t('It has received from no topic yet.')),
+        t('This group has not consumed from any topic yet.')),
     ];
   };
-  // Both parts ask at the same moments, and share the answer.
+  // The summary and the details refresh at the same time, so they share one request.
   let asking;
   const load = () => (asking ??= get(path`v1/groups/${name}`).finally(() => { asking = undefined; }));
   return [

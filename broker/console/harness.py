@@ -1,4 +1,4 @@
-"""What check.py works with: broker processes, the data and load of a small shop, and a browser."""
+"""The fixtures of check.py: broker processes, sample data and load for a small shop, and a browser."""
 
 import base64
 import hmac
@@ -25,20 +25,20 @@ from selenium.webdriver.support.ui import Select
 
 USER, SECRET = "admin", "open-sesame"
 PATIENCE_S = 60
-# A name of this machine that is not localhost.
+# A host name other than localhost that the browser resolves to this machine.
 OTHER_NAME = "broker.test"
-# Width, height and colors.
+# The width, height and color scheme of each screen.
 SCREENS = {"wide": (1200, 800, "light"), "phone": (400, 850, "dark")}
-# Exit code of a command that was understood, and found no server.
+# The exit code of a valid command that cannot reach a server.
 UNAVAILABLE = 4
 
 
 class Refused(Exception):
-    """The API answered with an error."""
+    """The API returned an error status."""
 
 
 def until(what, condition):
-    """Waits until a condition returns something, and returns that."""
+    """Polls `condition` until it returns a truthy value, and returns that value."""
     end, error = time.monotonic() + PATIENCE_S, None
     while time.monotonic() < end:
         try:
@@ -47,7 +47,7 @@ def until(what, condition):
         except (OSError, Refused, StaleElementReferenceException) as raised:
             error = raised
         time.sleep(0.05)
-    raise AssertionError(f"waited in vain for {what}") from error
+    raise AssertionError(f"timed out waiting for {what}") from error
 
 
 def in_parallel(function, values):
@@ -96,7 +96,7 @@ class Node:
         return self.call("POST", f"/v1/{path}", fields)
 
     def status(self, verb, path, **others):
-        """The HTTP status of a request."""
+        """Sends a request and returns its HTTP status."""
         try:
             self.call(verb, f"/v1/{path}", **others)
             return 200
@@ -104,14 +104,14 @@ class Node:
             return refused.args[0]
 
     def audited(self):
-        """What the browser's user has changed here: the name of each request but previews."""
+        """Returns the names of the admin's successful requests in this node's audit log, excluding dry runs."""
         lines = [json.loads(line) for line in self.log.read_text().split("\n")[:-1] if '"target":"audit"' in line]
         done = [it for it in (line.get("fields", line) for line in lines) if it["message"] == "done" and it["user"] == USER]
         return [it["request"] for it in done if "dry_run: true" not in it["asked"]]
 
 
 class Cluster:
-    """Three nodes with access control. The browser is at `here`, which is never stopped."""
+    """Three nodes with access control. The browser connects to the node `here`, which is never stopped."""
 
     def __init__(self, raftmq, directory):
         self.raftmq, self.directory, self.processes, self.nodes = raftmq, directory, [], {}
@@ -143,7 +143,7 @@ class Cluster:
         return node
 
     def voters(self):
-        """The role of each voter that is ready."""
+        """Returns the role of each ready voter, by node id."""
         statuses = {it["node_id"]: it.get("status") for it in self.here.get("cluster")["members"]}
         return {number: it["role"] for number, it in statuses.items() if it and it["membership"] == "voter" and not it["not_ready"]}
 
@@ -151,11 +151,11 @@ class Cluster:
         return next((self.nodes[number] for number, role in self.voters().items() if role == "leader"), None)
 
     def follower(self):
-        """One that is not `here`."""
+        """Returns a follower other than `here`."""
         return next(self.nodes[number] for number, role in self.voters().items() if role == "follower" and number != 1)
 
     def fill(self, topic_count):
-        """Gives each page something to show, and starts the load."""
+        """Creates sample data for every page, and starts the load."""
         post = self.here.post
         post("topics", {"name": "orders", "queue_count": 4})
         post("topics", {"name": "reminders", "message_types": ["DELAY"]})
@@ -167,7 +167,7 @@ class Cluster:
         self.dead_letters("fraud-check", "payments", 3)
         in_parallel(lambda it: post("topics", {"name": f"tenant-{it:05}-events", "queue_count": 1}), range(topic_count))
         in_parallel(lambda it: self.reader(f"tenant-{it:05}-sync", f"tenant-{it:05}-events"), range(topic_count // 10))
-        # The first one cannot keep up.
+        # `billing` is rate-limited, so that it builds up lag.
         for group, rate in [("billing", 15), ("shipping", 0)]:
             post("groups", {"name": group, "receive_rate_max": rate})
             words = ["message", "receive", "orders", "--group", group, "--count", "1000000000", "--wait", "1h", "--endpoint", self.here.client]
@@ -177,17 +177,17 @@ class Cluster:
         until("consumers", lambda: self.here.get("groups/billing")["progress"] and self.here.get("groups/shipping")["progress"])
 
     def send_orders(self, first):
-        """One of four senders. Together they send up to 30 messages a second, in waves."""
+        """Runs one of four producers, whose combined rate oscillates up to 30 messages per second."""
         for number in itertools.count(first, 4):
             if self.stopped.wait(1 / (5 + 2.5 * math.sin(time.time() / 100))):
                 return
             try:
                 self.here.post(f"topics/orders/messages?keys=order-{number}&tag=paid", {"order": number, "total": 19.9, "currency": "EUR"})
             except (OSError, Refused):
-                pass  # A leader is killed on purpose.
+                pass  # Expected while a test kills the leader.
 
     def reader(self, group, topic, **settings):
-        """Makes a consumer group that receives once and acknowledges nothing."""
+        """Creates a consumer group that receives once and acknowledges nothing."""
         self.here.post("groups", {"name": group, "start": {"kind": "FIRST"}, **settings})
         return self.receive(group, topic)
 
@@ -195,7 +195,7 @@ class Cluster:
         return until("a receive", lambda: self.here.post(f"groups/{group}/topics/{topic}/receive?count=32&invisible_ms=10000"))["messages"]
 
     def dead_letters(self, group, topic, count):
-        """Makes a topic, and a group that gives up on its messages. Their tags are `card` and `wire` in turn."""
+        """Creates a topic, and a group that dead-letters its messages. The tags alternate between `card` and `wire`."""
         self.here.post("topics", {"name": topic, "queue_count": 1})
         for number in range(count):
             path = f"topics/{topic}/messages?keys=payment-{number}&tag={['card', 'wire'][number % 2]}"
@@ -207,7 +207,7 @@ class Cluster:
         return sum(it["count"] for it in self.here.get("dead-letters")["queues"] if it["group"] == group)
 
     def begin_transaction(self, topic):
-        """Sends a half message as a RocketMQ 4 client does: neither the API nor a command can."""
+        """Sends a half message over the remoting protocol, because neither the JSON API nor the CLI can."""
         body, properties = b'{"transfer": 1}', "TRAN_MSG\1true\2PGROUP\1bank\2UNIQ_KEY\1C0A8000100002A9F0000000000000001\2"
         fields = {"AccessKey": USER, "producerGroup": "bank", "topic": topic, "defaultTopic": "TBW102", "defaultTopicQueueNums": "4",
                   "queueId": "0", "sysFlag": "4", "bornTimestamp": str(int(time.time() * 1000)), "flag": "0", "properties": properties}
@@ -220,7 +220,7 @@ class Cluster:
         assert b'"code":0' in answer, answer
 
 
-# Notes when a page is complete. Each of its parts says `…` until it is there.
+# Records when a page has finished loading. Each section shows `…` until its data arrives.
 WATCH = """
 window.isLoaded = () => document.evaluate("//h1 and not(//main//*[.='…'])", document, null, XPathResult.BOOLEAN_TYPE).booleanValue;
 new MutationObserver(() => { window.loadedMs ??= isLoaded() ? performance.now() : null; }).observe(document, { childList: true, subtree: true });
@@ -258,22 +258,24 @@ class Browser:
         return self.driver.execute_script(f"return {expression}", *values)
 
     def read_errors(self):
-        """Adds what is new in the browser's console to `errors`. Returns whether a network interface came or went meanwhile,
-        at which Chromium drops its requests, also those to loopback."""
+        """Appends new errors from the browser's JavaScript console to `errors`.
+
+        Returns whether a network interface was added or removed, which makes Chromium abort all requests, even to loopback.
+        """
         new = [it["message"] for it in self.driver.get_log("browser")]
         self.errors += [it for it in new if "ERR_NETWORK_CHANGED" not in it]
         return any("ERR_NETWORK_CHANGED" in it for it in new)
 
     def expect_errors(self, *texts):
-        """The browser's console must have an error with one of these texts. They are then forgotten."""
+        """Waits for a JavaScript console error that contains one of `texts`, then discards all such errors."""
         expected = lambda error: any(text in error for text in texts)
         until(f"an error with {texts}", lambda: self.read_errors() or any(map(expected, self.errors)))
         self.errors = [it for it in self.errors if not expected(it)]
 
     def open(self, address, host=None):
-        """Loads a page anew. Returns the milliseconds until it was complete."""
+        """Loads a page from scratch, and returns the load time in milliseconds."""
         for _ in range(5):
-            # Otherwise only the part behind the # changes.
+            # Forces a full load. Otherwise only the URL fragment would change.
             self.driver.get("about:blank")
             try:
                 self.driver.get(f"http://{host or self.cluster.here.http}/{address}")
@@ -310,7 +312,7 @@ class Browser:
             elif value is True:
                 field.click()
             elif field.get_attribute("type") == "datetime-local":
-                # The keys for it depend on the locale.
+                # The keystrokes for a date depend on the locale, so the value is set directly.
                 self.js("arguments[0].value = arguments[1], arguments[0].dispatchEvent(new Event('input', { bubbles: true }))", field, value)
             else:
                 field.clear()
@@ -329,7 +331,7 @@ class Browser:
         self.expect_errors("status of 401")
 
     def try_command(self, within):
-        """The command that is shown must name this node, and `raftmq` must understand it. Returns it."""
+        """Checks that the displayed command targets this node and that `raftmq` accepts its syntax. Returns the command."""
         [line], here = self.texts(f"{within} .command"), self.cluster.here
         name, *words = shlex.split(line)
         assert name == "raftmq" and (f"--admin {here.admin}" in line or f"--endpoint {here.client}" in line), line
@@ -339,24 +341,24 @@ class Browser:
         return line
 
     def act(self, button, request, of=None, preview=None, **fields):
-        """Presses a button, fills in its dialog and submits it. The audit log must get a line for `request`. Returns the command."""
+        """Presses a button, submits its dialog, and waits for `request` in the audit log. Returns the displayed command."""
         audited = lambda: self.cluster.here.audited().count(request)
         before = audited()
         self.press(button, of)
         self.fill("dialog", **fields)
         command = self.try_command("dialog")
         if preview:
-            self.press("Show what would happen")
+            self.press("Preview")
             self.sees(preview, within="dialog [aria-live]")
             assert audited() == before, "the preview changed something"
         self.driver.find_element(By.CSS_SELECTOR, "dialog button.main").click()
-        until(f"the end of {button}", lambda: self.js("!!document.querySelector('[role=alert]') || !document.querySelector('dialog') && isLoaded()"))
+        until(f"{button} to finish", lambda: self.js("!!document.querySelector('[role=alert]') || !document.querySelector('dialog') && isLoaded()"))
         assert not self.texts("[role=alert]"), self.texts("[role=alert]")
         until(f"{request} in the audit log", lambda: audited() > before)
         return command
 
     def faults(self):
-        """What is wrong with what is shown: an alert, more width than the screen has, or what axe-core finds."""
+        """Returns the problems of the current page: alerts, horizontal overflow and axe-core violations."""
         found = self.texts("[role=alert]")
         for size in ["200%", ""]:
             self.js("document.documentElement.style.fontSize = arguments[0]", size)

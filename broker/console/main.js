@@ -1,4 +1,4 @@
-// Which page is shown, who is signed in, and what stands around the pages.
+// The console's entry point: routing, the session and the page layout.
 
 import { change, get, request } from './api.js';
 import { nodes, users } from './cluster.js';
@@ -11,7 +11,7 @@ import { h, note, problem, RETRY_MS, session } from './view.js';
 import { deadLetters, waiting } from './waiting.js';
 import { chooseLanguage, language, t } from './words.js';
 
-/** By the first part of the address behind `#/`. */
+/** The title and render function of each page, keyed by the first path segment after `#/`. */
 const PAGES = {
   '': [t('Overview'), overview],
   topics: [t('Topics'), topics],
@@ -25,10 +25,10 @@ const PAGES = {
 };
 
 const main = h('main', { id: 'main', tabindex: -1 });
-/** What is to be known of the last change. */
+/** Shows a notice if the last change did not reach every broker group. */
 const told = h('div', { 'aria-live': 'polite' });
 
-/** Names such as `%DLQ%billing` may have been typed as they are. */
+/** Decodes a path segment. Invalid escapes are kept, because users may type `%DLQ%billing` unencoded. */
 function decode(part) {
   try {
     return decodeURIComponent(part);
@@ -37,7 +37,7 @@ function decode(part) {
   }
 }
 
-/** Shows what the address says: `#/topics/orders?x=y`. */
+/** Renders the page that the URL fragment selects, such as `#/topics/orders?x=y`. */
 function show() {
   const [path, query] = location.hash.slice(2).split('?');
   const [page, ...rest] = path.split('/').map(decode);
@@ -64,7 +64,7 @@ function frame() {
       session.user && h('span', {}, session.user, ' ', h('button', { type: 'button', onclick: signOut }, t('Sign out'))),
       h('button', { type: 'button', lang: other[0], onclick: () => chooseLanguage(other[0]) }, other[1])),
     session.may_change ? '' : note(
-      t('Access control is off, so this console only shows figures. Set require_auth = true to look at messages and change things here. If only this machine can reach the port, open it as localhost.')),
+      t('Access control is off, so this console only shows statistics. Set require_auth = true to view messages and make changes. If only this machine can reach the port, open the console as localhost.')),
     told, main);
 }
 
@@ -88,7 +88,7 @@ function signIn() {
       h('a', { href: `https://${location.host}/${location.hash}` }, t('Use TLS')))),
     h('form', { onsubmit: submit }, field('access_key', 'text', t('Access key')), field('secret_key', 'password', t('Secret key')),
       failure, h('button', { class: 'main' }, t('Sign in'))),
-    h('p', { class: 'quiet' }, t('No user yet? Type this on the machine of a broker:')), h('code', { class: 'command' }, 'raftmq user create admin --super')));
+    h('p', { class: 'quiet' }, t('No user yet? Run this command on a broker host:')), h('code', { class: 'command' }, 'raftmq user create admin --super')));
 }
 
 async function start() {
@@ -104,7 +104,7 @@ addEventListener('hashchange', () => {
 });
 addEventListener('signed-out', signIn);
 addEventListener('changed', ({ detail: missing }) => told.replaceChildren(...(missing.length
-  ? [note(t('Not reached: {0}. They apply the change later.', missing.join(', ')))] : [])));
+  ? [note(t('Unreachable broker groups: {0}. They will apply the change later.', missing.join(', ')))] : [])));
 const open = () => start().catch((error) => {
   if (error.status === 401) return signIn();
   document.body.replaceChildren(h('main', {}, problem(error)));

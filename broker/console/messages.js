@@ -1,15 +1,15 @@
-// Messages: found by id, key or time, what they hold, and what happened to them.
+// The Messages page: search by id, key or time, and show message bodies and histories.
 
 import { get, getMessages, path } from './api.js';
 import { command, copyable, growing, h, link, note, number, option, problem, time } from './view.js';
 import { t } from './words.js';
 
 export const COUNT = 20;
-/** Messages in one answer of the broker. */
+/** The maximum number of messages in one response. */
 export const COUNT_MAX = 100;
-/** Bytes of a body that are shown at first: browsers take seconds for some megabytes. */
+/** The number of body bytes shown initially. Browsers take seconds to render several megabytes. */
 const SHOWN_MAX = 50_000;
-/** Levels of JSON that are indented: with all of them, 10 KB of brackets would become 50 MB. */
+/** The maximum JSON indentation depth. Without a limit, 10 KB of brackets would expand to 50 MB. */
 const DEPTH_MAX = 20;
 
 const decode = (text) => Uint8Array.from(atob(text), (character) => character.charCodeAt(0));
@@ -32,7 +32,7 @@ function hex(bytes) {
   return lines.join('\n');
 }
 
-/** JSON with a line for each value. Values stay as they were sent: numbers may have more digits than JavaScript keeps. */
+/** Pretty-prints JSON without parsing it, because JavaScript numbers would lose precision. */
 export function layOut(json) {
   let [depth, isQuoted] = [0, false];
   const line = () => `\n${'  '.repeat(Math.min(depth, DEPTH_MAX))}`;
@@ -49,7 +49,7 @@ export function layOut(json) {
   });
 }
 
-/** The ways in which the first bytes of a body can be read, the best one first. */
+/** Returns the applicable views of a body (JSON, text, hex) as `[label, render]` pairs, best first. */
 function readings(bytes) {
   const found = [];
   const text = (count) => new TextDecoder().decode(bytes.subarray(0, count), { stream: true });
@@ -59,12 +59,12 @@ function readings(bytes) {
     const value = JSON.parse(whole);
     if (value !== null && typeof value === 'object') found.unshift(['JSON', (count) => layOut(text(count))]);
   } catch {
-    // Neither, or only text.
+    // The body is not valid UTF-8, or not JSON.
   }
   return [...found, [t('Bytes'), (count) => hex(bytes.subarray(0, count))]];
 }
 
-/** The body of a message, in the form that one chooses. */
+/** Renders a message body, with buttons that switch between its views. */
 function body(message) {
   const shown = h('pre', { tabindex: 0 });
   const buttons = h('div', { class: 'row' });
@@ -86,36 +86,36 @@ const EVENTS = {
   STORED: t('stored'),
   DUE: t('due'),
   COMMITTED: t('committed'),
-  HANDED_OUT: t('handed out'),
-  REPEATED: t('handed out again to the same attempt'),
-  HELD_BACK: t('held back'),
+  HANDED_OUT: t('delivered'),
+  REPEATED: t('delivered again for a retried request'),
+  HELD_BACK: t('deferred'),
   PASSED_OVER: t('skipped: no filter matches'),
   ACKED: t('acknowledged'),
   INVISIBLE_CHANGED: t('invisible time changed'),
   RENEWED: t('renewed'),
-  RELEASED: t('released: its client went away'),
-  TOO_LATE: t('receipt came too late'),
-  DEAD_LETTERED: t('given up as a dead letter'),
+  RELEASED: t('released: client disconnected'),
+  TOO_LATE: t('receipt handle expired'),
+  DEAD_LETTERED: t('dead-lettered'),
   BECAME_DEAD_LETTER: t('stored as a dead letter'),
-  REDRIVEN: t('sent back from the dead letters'),
+  REDRIVEN: t('redriven from the dead-letter queue'),
   OFFSET_RESET: t('offsets reset'),
 };
 
-/** How the last delivery of a dead letter ended. Consumers tell the broker no error text. */
+/** Explanations for the last event before dead-lettering. Consumers do not report an error text. */
 const ENDS = {
-  INVISIBLE_CHANGED: t('The consumer asked for a retry or for more time, and none was left.'),
-  RELEASED: t('The consumer went away without an answer.'),
-  TOO_LATE: t('The consumer answered too late.'),
+  INVISIBLE_CHANGED: t('The consumer requested a retry or an extension, but no attempts were left.'),
+  RELEASED: t('The consumer disconnected without responding.'),
+  TOO_LATE: t('The consumer responded too late.'),
 };
 
-/** Why a consumer group gave up on a message, at the event with this index. */
+/** Explains why a consumer group dead-lettered a message. `at` is the index of that event. */
 function reason(events, at) {
   const own = events.slice(0, at).filter((event) => event.group === events[at].group);
   const last = own.findLast((event) => event.kind === 'HANDED_OUT');
-  if (!last) return t('{0} gave up on it; the log has no delivery to it.', events[at].group);
+  if (!last) return t('{0} dead-lettered the message. The log contains no delivery to that group.', events[at].group);
   const isTimedOut = events[at].time_ms >= own.at(-1).until_ms;
   const end = ENDS[own.at(-1).kind] ?? (isTimedOut ? t('The consumer did not acknowledge it in time.') : t('The consumer rejected it.'));
-  return `${t('{0} gave up on it at attempt {1}, which went to {2}.', last.group, last.attempt, last.client_id)} ${end}`;
+  return `${t('{0} dead-lettered the message at attempt {1}, which was delivered to {2}.', last.group, last.attempt, last.client_id)} ${end}`;
 }
 
 function history({ events, cut }) {
@@ -128,13 +128,13 @@ function history({ events, cut }) {
   return [...reasons, h('ul', { class: 'history' }, events.map(line)), cut && h('p', { class: 'quiet' }, t('Only a part of the log was searched: later events may be missing.'))];
 }
 
-const STATES = { NOT_REACHED: t('not reached'), IN_FLIGHT: t('in flight'), HELD_BACK: t('held back'), CONSUMED: t('consumed, skipped or given up') };
+const STATES = { NOT_REACHED: t('not reached'), IN_FLIGHT: t('in flight'), HELD_BACK: t('deferred'), CONSUMED: t('consumed, skipped or dead-lettered') };
 const PLACES = {
   DELAYED: t('delayed'), HALF: t('in a pending transaction'), RECALLED: t('recalled'), ROLLED_BACK: t('rolled back'),
-  GIVEN_UP: t('rolled back: its producer never answered'), GONE: t('deleted'),
+  GIVEN_UP: t('rolled back: producer did not respond'), GONE: t('deleted'),
 };
 
-/** One message; `found` tells where it is, if somebody looked for that. `actions` are more buttons. */
+/** Renders a message. `found` is its search result, if any, and `actions` are extra buttons. */
 export function show(topic, message, found = {}, actions = []) {
   if (!message) return h('div', { class: 'message' }, PLACES[found.whereabouts], ' ', time(found.since_ms));
   const system = message.system_properties;
@@ -161,15 +161,18 @@ export function show(topic, message, found = {}, actions = []) {
       group.state === 'IN_FLIGHT' && [t(', attempt {0}', group.attempt), ' ', t('until'), ' ', time(group.until_ms)])),
     (found.copies ?? []).map((copy) => h('div', {}, t('also in {0}', place(copy)))),
     at.offset !== undefined && h('p', { class: 'row' },
-      h('button', { type: 'button', onclick: tell }, system.dead_letter_queue ? t('Show the reason') : t('What happened to it')), actions),
+      h('button', { type: 'button', onclick: tell }, system.dead_letter_queue ? t('Show the reason') : t('Show history')), actions),
     told);
 }
 
 const storedMs = (message) => Date.parse(message.system_properties.store_timestamp);
 
-/** Goes back from the ends of the queues. They share each page, and take turns if they are more than it holds. */
+/**
+ * Returns a pager that reads backwards from the end of each queue. The queues share each page, and
+ * are read round-robin if there are more queues than messages on a page.
+ */
 function newest({ topic, lite_topic }) {
-  /** Those with messages before `end`, which is undefined at first. */
+  /** The queues that still have messages before their `end` offset, which is initially undefined. */
   let queues = lite_topic ? [{ min_offset: 0 }] : undefined;
   const read = async (queue, count) => {
     const { queue_id, min_offset, end } = queue;
@@ -179,7 +182,7 @@ function newest({ topic, lite_topic }) {
       const older = messages.filter((message) => !(message.system_properties.queue_offset >= end));
       return { ...queue, older, end: offset ?? older[0]?.system_properties.queue_offset ?? 0 };
     } catch (error) {
-      // They are too large for one answer.
+      // Status 429 means that the messages are too large for one response.
       if (error.status !== 429 || count === 1) throw error;
       return read(queue, 1);
     }
@@ -187,7 +190,7 @@ function newest({ topic, lite_topic }) {
   return async () => {
     if (!queues) {
       const described = await get(path`v1/topics/${topic}`);
-      if (described.topic.message_types.includes('LITE')) throw Object.assign(new Error(t('Enter a lite topic, or find by id or key.')), { status: 400 });
+      if (described.topic.message_types.includes('LITE')) throw Object.assign(new Error(t('Enter a lite topic, or search by id or key.')), { status: 400 });
       queues = described.queues.filter((queue) => queue.max_offset > queue.min_offset);
     }
     const parts = await Promise.all(queues.slice(0, COUNT).map((queue) => read(queue, Math.ceil(COUNT / queues.length))));
@@ -197,9 +200,9 @@ function newest({ topic, lite_topic }) {
   };
 }
 
-/** Goes on from the time of the last message that is shown. */
+/** Returns a pager that reads forwards, continuing from the store time of the last message shown. */
 function since({ topic, lite_topic, from }) {
-  /** `shown` messages of that millisecond are on the page already. */
+  /** `shown` is the number of messages stored at `from_ms` that are already on the page. */
   let [from_ms, shown] = [new Date(from).getTime(), 0];
   return async () => {
     const asked = Math.min(shown + COUNT, COUNT_MAX);
@@ -210,14 +213,14 @@ function since({ topic, lite_topic, from }) {
       from_ms = storedMs(messages.at(-1).message);
       shown = messages.filter((one) => storedMs(one.message) === from_ms).length;
     } else {
-      elements.push(note(t('More messages may have been stored in this millisecond. Find them by id or key.')));
+      elements.push(note(t('More messages may have been stored in this millisecond. Search for them by id or key.')));
       [from_ms, shown] = [from_ms + 1, 0];
     }
     return { elements, isMore: true };
   };
 }
 
-/** By id or key: a page at first, then as many as the broker finds. */
+/** Returns a pager for a search by id or key. It loads one page, then up to `COUNT_MAX` results. */
 function named({ topic, lite_topic, by, what }) {
   let shown = 0;
   return async () => {
@@ -225,7 +228,7 @@ function named({ topic, lite_topic, by, what }) {
     const { messages, count, cut } = await getMessages(path`v1/topics/${topic}/messages/find`, wanted, shown ? COUNT_MAX : COUNT);
     const elements = messages.slice(shown).map((one) => show(topic, one.message, one));
     const isMore = !shown && messages.length === COUNT;
-    if (!isMore && (cut || messages.length === count)) elements.push(note(t('There may be older ones. Find them by time.')));
+    if (!isMore && (cut || messages.length === count)) elements.push(note(t('There may be older messages. Search for them by time.')));
     shown = messages.length;
     return { elements, isMore };
   };
@@ -241,7 +244,7 @@ export function messages(_, query) {
   const form = h('form', { class: 'row' },
     h('div', { class: 'grow' }, h('label', { for: 'topic' }, t('Topic')), h('input', { id: 'topic', name: 'topic', required: true, value: query.get('topic') })),
     h('div', {}, h('label', { for: 'lite_topic' }, t('Lite topic')), h('input', { id: 'lite_topic', name: 'lite_topic', value: query.get('lite_topic') })),
-    h('div', {}, h('label', { for: 'by' }, t('By')), select), what, from, h('button', { class: 'main' }, t('Find')));
+    h('div', {}, h('label', { for: 'by' }, t('Search by')), select), what, from, h('button', { class: 'main' }, t('Find')));
   const update = () => {
     const values = Object.fromEntries(new FormData(form));
     const need = (field, isNeeded) => {
@@ -259,17 +262,17 @@ export function messages(_, query) {
   const search = () => {
     const values = update();
     const next = { newest, time: since, id: named, key: named }[values.by](values);
-    results.replaceChildren(growing(next, t('No such message. Send one on the page of the topic.')));
+    results.replaceChildren(growing(next, t('No messages found. You can send one from the topic page.')));
   };
   form.addEventListener('input', update);
   select.addEventListener('change', update);
   form.addEventListener('submit', (event) => {
     event.preventDefault();
-    // So that the address can be passed on.
+    // Stores the search in the URL, so that it can be shared.
     window.history.replaceState(null, '', `#/messages?${new URLSearchParams(new FormData(form))}`);
     search();
   });
   if (query.get('topic')) search();
   else update();
-  return [h('h1', {}, t('Messages')), h('p', { class: 'quiet' }, t('Looking at messages does not consume them.')), form, typed.box, results];
+  return [h('h1', {}, t('Messages')), h('p', { class: 'quiet' }, t('Viewing messages does not consume them.')), form, typed.box, results];
 }

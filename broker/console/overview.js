@@ -1,4 +1,4 @@
-// The cluster at a glance, and what is wrong with it.
+// The Overview page: cluster health, traffic and problems.
 
 import { get } from './api.js';
 import { createTopic } from './topics.js';
@@ -7,53 +7,53 @@ import { t } from './words.js';
 
 const DAY_MS = 86_400_000;
 const LATE_MS = 300_000;
-/** As `raftmq doctor` has them; nodes read their clocks up to a second apart. */
+/** These thresholds follow `raftmq doctor`. The nodes' clock readings can be up to a second apart. */
 const RENEWAL_MS = 14 * DAY_MS;
 const CLOCK_TOLERANCE_MS = 3000;
 
 const statuses = ({ members }) => members.flatMap(({ status }) => status ?? []);
 
-/** A node that is cut off may think that it still leads, in an earlier term. */
+/** Returns the leader of the highest term. A partitioned node may still claim to lead an older term. */
 export function leader(cluster) {
   const term = Math.max(...statuses(cluster).map((status) => status.term));
   return cluster.members.find(({ status }) => status?.role === 'leader' && status.term === term);
 }
 
-/** Whether the cluster works, and how many more voters may fail. */
+/** Returns whether the group is available, and how many more voters can fail. */
 export function health(cluster) {
   const voters = statuses(cluster).filter((status) => status.membership === 'voter');
   const majority = Math.floor(cluster.voter_count / 2) + 1;
-  if (voters.length < majority) return { isDown: true, text: t('too few nodes answer') };
-  if (!leader(cluster)) return { isDown: true, text: t('no node leads') };
+  if (voters.length < majority) return { isDown: true, text: t('no quorum') };
+  if (!leader(cluster)) return { isDown: true, text: t('no leader') };
   const spare = Math.max(voters.filter((status) => !status.not_ready).length - majority, 0);
   return { isWhole: spare === cluster.voter_count - majority, text: t('{0} of {1} nodes may fail', spare, cluster.voter_count) };
 }
 
-/** What is wrong with a node: pairs of what it is, and what to do. */
+/** Returns the problems of a node as `[description, remedy]` pairs. */
 export function troubles({ unreachable, status, disk_reserve_bytes: reserve }, cluster) {
-  if (!status) return [[t('does not answer'), [t('Start it again, or replace it if its disk is lost.'), ' ', unreachable]]];
+  if (!status) return [[t('unreachable'), [t('Restart the node, or replace it if its disk is lost.'), ' ', unreachable]]];
   const { trouble, not_ready, certificate, certificate_ends_ms: ends_ms, clock_ms } = status;
   const clocks = statuses(cluster).map((it) => it.clock_ms).filter(Boolean).sort((one, other) => one - other);
   const off_ms = Math.abs(clock_ms - clocks[Math.floor(clocks.length / 2)]);
   const left_ms = ends_ms - clock_ms;
   return [
-    trouble && [trouble, t('Read its log, and run raftmq doctor.')],
-    not_ready && not_ready !== trouble && [t('is not ready: {0}', not_ready), t('Stop no other node until it is ready.')],
+    trouble && [trouble, t('Check the node log, and run raftmq doctor.')],
+    not_ready && not_ready !== trouble && [t('not ready: {0}', not_ready), t('Do not stop another node until this node is ready.')],
     status.disk_total_bytes > 0 && status.disk_free_bytes < 1.25 * reserve
-      && [t('its disk is nearly full'), t('Enlarge the disk, or keep messages for a shorter time.')],
-    ends_ms > 0 && left_ms < RENEWAL_MS && [left_ms > 0 ? t('its certificate expires in {0}', duration(left_ms)) : t('its certificate has expired'),
-      t('Replace {0}: the node uses the new file within a minute.', certificate)],
-    clock_ms > 0 && off_ms > CLOCK_TOLERANCE_MS && [t('its clock differs from the others by {0}', duration(off_ms)), t('Synchronize the clocks with NTP.')],
+      && [t('disk is nearly full'), t('Expand the disk or reduce the retention time.')],
+    ends_ms > 0 && left_ms < RENEWAL_MS && [left_ms > 0 ? t('certificate expires in {0}', duration(left_ms)) : t('certificate has expired'),
+      t('Replace {0}. The node reloads the file within a minute.', certificate)],
+    clock_ms > 0 && off_ms > CLOCK_TOLERANCE_MS && [t('clock differs from the other nodes by {0}', duration(off_ms)), t('Synchronize the clocks with NTP.')],
   ].filter(Boolean);
 }
 
-/** What is wrong, each as a link to the page where it is mended. */
+/** Returns the cluster's problems, each as a link to the page where it can be fixed. */
 function problems({ cluster, lagging, dead_letter_count: dead, disk_full_after_ms: full, disk_full_node_id: fullNode }) {
   return [
-    !leader(cluster) && link(t('No node leads: nothing is sent or received until a majority of the nodes runs.'), 'nodes'),
+    !leader(cluster) && link(t('There is no leader. Messages cannot be sent or received until a quorum of nodes is running.'), 'nodes'),
     ...cluster.members.flatMap((member) => troubles(member, cluster).map(([text]) => link(`${member.broker_name}: ${text}`, 'nodes'))),
     full < 7 * DAY_MS && h('a', { href: '#/topics?order=COUNT' },
-      t('At this rate the disk of node {0} is full in {1}: keep the messages of large topics for a shorter time', fullNode, duration(full))),
+      t('At the current rate, the disk of node {0} will be full in {1}. Reduce the retention of large topics.', fullNode, duration(full))),
     new Set(statuses(cluster).map((status) => status.version)).size > 1 && link(t('The nodes have different versions'), 'nodes'),
     ...lagging.filter(({ lag_ms }) => lag_ms > LATE_MS).map(({ name, lag_ms }) => link(t('Consumer group {0} lags by {1}', name, duration(lag_ms)), 'groups', name)),
     dead > 0 && link(t('{0} messages became dead letters in the last hour', number(dead)), 'dead-letters'),
@@ -71,7 +71,7 @@ function draw(now) {
       [t('Sent')]: known(now.sent_per_second, rate),
       [t('Received')]: known(now.received_per_second, rate),
       [t('Send latency')]: now.send_ms ? duration(now.send_ms) : '–',
-      [t('Disk full')]: now.disk_full_after_ms === undefined ? t('not at this rate') : t('in {0}', duration(now.disk_full_after_ms)),
+      [t('Disk full')]: now.disk_full_after_ms === undefined ? t('not at the current rate') : t('in {0}', duration(now.disk_full_after_ms)),
       [t('Topics')]: link(number(now.topic_count), 'topics'),
       [t('Consumer groups')]: link(number(now.group_count), 'groups'),
     }),
@@ -86,7 +86,7 @@ function draw(now) {
   ];
 }
 
-/** For those who have just begun. */
+/** Renders the getting-started hints for a cluster without topics. */
 const first = () => [
   h('h2', {}, t('First steps')),
   h('p', {}, t('Create a topic, then send to it:'), ' ', action(t('Create a topic'), createTopic)),

@@ -1,4 +1,4 @@
-// The JSON API, as it describes itself.
+// The API reference page, rendered from the broker's OpenAPI document.
 
 import { get } from './api.js';
 import { h, live, table } from './view.js';
@@ -16,9 +16,9 @@ export function reference() {
   };
   return [
     h('h1', {}, 'API'),
-    h('p', {}, t('Programs can do everything with it that these pages do. With access control add'), ' ', h('code', {}, '--user ACCESS_KEY:SECRET_KEY'), '.'),
+    h('p', {}, t('The API offers everything that this console does. If access control is on, add'), ' ', h('code', {}, '--user ACCESS_KEY:SECRET_KEY'), '.'),
     h('pre', { tabindex: 0 }, EXAMPLES),
-    h('p', {}, h('a', { href: 'v1/openapi.json' }, t('Description of every field (OpenAPI)'))),
+    h('p', {}, h('a', { href: 'v1/openapi.json' }, t('Full API reference (OpenAPI)'))),
     live(() => get('v1/openapi.json'), draw, 0).box,
   ];
 }

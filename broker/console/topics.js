@@ -1,4 +1,4 @@
-// Topics: the list, and one of them.
+// The topic list and detail pages.
 
 import { change, get, path, request } from './api.js';
 import { action, ask, askToDelete, command, duration, figures, h, link, live, note, number, option, pages, rate, table, time } from './view.js';
@@ -6,7 +6,7 @@ import { t } from './words.js';
 
 const MINUTE_MS = 60_000;
 
-/** As the command line calls them. */
+/** The message types for each value of the CLI's `--type` option. */
 const TYPES = {
   normal: ['NORMAL'],
   fifo: ['FIFO'],
@@ -29,9 +29,9 @@ export function createTopic() {
       type: {
         label: t('Messages'),
         options: {
-          normal: t('ordinary'), fifo: t('in order within a message group'), delay: t('delayed'), transaction: t('transactional'),
-          priority: t('with a priority'), lite: t('of lite topics'), compacted: t('only the newest of each key'),
-          mixed: t('ordinary, in order, delayed and transactional'),
+          normal: t('normal (unordered)'), fifo: t('FIFO (ordered within a message group)'), delay: t('delayed'), transaction: t('transactional'),
+          priority: t('prioritized'), lite: t('lite (for lite topics)'), compacted: t('compacted (newest message per key)'),
+          mixed: t('mixed (normal, FIFO, delayed and transactional)'),
         },
       },
       queues: { label: t('Queues'), type: 'number', value: 8, min: 1, max: 1024 },
@@ -51,15 +51,15 @@ function sendMessage({ name: topic, message_types: types }) {
     ...split(keys, ' ').map((key) => ['keys', key]),
     ...split(properties, /\r?\n/).map((line) => line.split('=')).map(([name, ...value]) => [`properties.${name}`, value.join('=')]),
   ];
-  /** A field for messages of one type, if the topic takes them. */
+  /** Returns a type-specific form field, if the topic accepts that message type. */
   const forType = (type, name, field) => types.includes(type) && { [name]: { ...field, optional: types.length > 1 } };
   ask({
     title: t('Send a message'),
     fields: {
       body: { label: t('Body'), type: 'textarea' },
       tag: { label: t('Tag'), optional: true },
-      keys: { label: t('Keys, with spaces between them'), optional: true },
-      properties: { label: t('Properties, a line for each: name=value'), type: 'textarea', rows: 2, optional: true },
+      keys: { label: t('Keys (space-separated)'), optional: true },
+      properties: { label: t('Properties (one name=value per line)'), type: 'textarea', rows: 2, optional: true },
       ...forType('FIFO', 'message_group', { label: t('Message group') }),
       ...forType('DELAY', 'delay_s', { label: t('Delay in seconds'), type: 'number', min: 1 }),
       ...forType('PRIORITY', 'priority', { label: t('Priority'), type: 'number', min: 0 }),
@@ -77,7 +77,8 @@ function sendMessage({ name: topic, message_types: types }) {
 }
 
 function update(topic) {
-  // Topics of lite topics and of dead letters take no new queues, compacted ones no retention.
+  // Only changed values are sent, because lite and dead-letter topics reject a queue count, and
+  // compacted topics reject a retention time.
   const unlike = (value, before) => (value === before ? undefined : value);
   const changed = ({ rate: most, queues, minutes }) => ({
     send_rate_max: Number(most),
@@ -86,15 +87,15 @@ function update(topic) {
   });
   const isSplit = topic.compacted || topic.message_types.join() === 'FIFO';
   ask({
-    title: t('Change the topic'),
+    title: t('Edit the topic'),
     fields: {
-      rate: { label: t('Messages that may be sent each second; 0: no limit'), type: 'number', min: 0, value: topic.send_rate_max },
+      rate: { label: t('Send rate limit in messages per second (0: unlimited)'), type: 'number', min: 0, value: topic.send_rate_max },
       queues: {
-        label: t('Queues: as many as now, or more'), type: 'number', min: topic.queue_count, max: 1024, value: topic.queue_count,
+        label: t('Queues (can only be increased)'), type: 'number', min: topic.queue_count, max: 1024, value: topic.queue_count,
         hint: isSplit && t('Each new queue takes half of the message groups or keys of an older one. Double the number to spread them evenly.'),
       },
       minutes: {
-        label: t('Minutes for which messages are kept; 0: as long as the broker does'), type: 'number', min: 0, step: 'any', value: topic.retention_ms / MINUTE_MS,
+        label: t('Retention in minutes (0: use the broker setting)'), type: 'number', min: 0, step: 'any', value: topic.retention_ms / MINUTE_MS,
       },
     },
     typed: (values) => {
@@ -115,23 +116,23 @@ function one(name) {
   const draw = ([{ topic, queues, groups, refused }, listed]) => [
     refused && note(refused, 'bad'),
     h('p', { class: 'row' }, action(t('Send a message'), () => sendMessage(topic)),
-      h('a', { href: `#/messages?topic=${encodeURIComponent(name)}` }, t('Look at messages')),
-      action(t('Change the topic'), () => update(topic)), action(t('Delete the topic'), () => remove(name))),
+      h('a', { href: `#/messages?topic=${encodeURIComponent(name)}` }, t('View messages')),
+      action(t('Edit the topic'), () => update(topic)), action(t('Delete the topic'), () => remove(name))),
     figures({
       [t('Messages')]: number(queues.reduce((sum, queue) => sum + (queue.message_count ?? queue.max_offset - queue.min_offset), 0)),
       [t('Sent')]: listed ? rate(listed.sent_per_second) : '–',
       [t('Type')]: typeOf(topic),
-      [t('Kept for')]: topic.retention_ms ? duration(topic.retention_ms) : '–',
-      [t('Limit')]: topic.send_rate_max ? rate(topic.send_rate_max) : '–',
+      [t('Retention')]: topic.retention_ms ? duration(topic.retention_ms) : '–',
+      [t('Rate limit')]: topic.send_rate_max ? rate(topic.send_rate_max) : '–',
       [t('Created')]: time(topic.created_ms),
     }),
     h('h2', {}, t('Consumer groups')),
-    groups.length ? h('ul', {}, groups.map((group) => h('li', {}, link(group, 'groups', group)))) : h('p', { class: 'quiet' }, t('Nobody has received from it.')),
+    groups.length ? h('ul', {}, groups.map((group) => h('li', {}, link(group, 'groups', group)))) : h('p', { class: 'quiet' }, t('No consumer group has consumed from this topic.')),
     h('h2', {}, t('Queues')),
     table(t('Queues'), [t('Queue'), `>${t('First offset')}`, `>${t('Next offset')}`],
       queues.map((queue) => [queue.queue_id, number(queue.min_offset), number(queue.max_offset)]), t('None.')),
   ];
-  // Only the list has rates, and not every user may read it.
+  // Only the topic list includes rates, and the user may lack permission to read it.
   const row = () => get('v1/topics', { search: name, after: name.slice(0, -1) }).then((page) => page.topics.find((it) => it.name === name), () => null);
   return [h('h1', {}, name), live(() => Promise.all([get(path`v1/topics/${name}`), row()]), draw).box];
 }

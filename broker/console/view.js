@@ -1,21 +1,24 @@
-// What pages are made of.
+// UI components and formatters that all pages share.
 
 import { language, t } from './words.js';
 
 const REFRESH_MS = 3000;
-/** After a node or a leader did not answer. */
+/** The retry delay after a network error or a server error. */
 export const RETRY_MS = 1000;
 /** Plots get a new point once a minute. */
 const PLOTS_REFRESH_MS = 15_000;
-/** Selected text keeps a part of a page as it is for so many refreshes. */
+/** The maximum number of refresh intervals for which a text selection delays a refresh. */
 const KEPT_MAX = 20;
-/** Rows of a table: browsers take seconds for many thousands. */
+/** The maximum number of rows in a table. Browsers take seconds to render many thousands. */
 export const ROWS_MAX = 1024;
 
-/** Whether this browser may change something. Set when the session is known. */
+/** The response of `v1/session`, filled in at startup. `may_change` is whether changes are allowed. */
 export const session = { may_change: false };
 
-/** Makes an element. What is null or false is left out; `onclick` and the like are listeners. */
+/**
+ * Creates an element. Attributes and children that are undefined, null or false are omitted.
+ * Attributes such as `onclick` become event listeners.
+ */
 export function h(tag, attributes = {}, ...children) {
   const element = document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) {
@@ -29,7 +32,10 @@ export function h(tag, attributes = {}, ...children) {
 
 export const link = (text, ...parts) => h('a', { href: `#/${parts.map(encodeURIComponent).join('/')}` }, text);
 
-/** A button for a change; none where nothing can be changed. In a table, `what` tells it from the buttons of other rows. */
+/**
+ * Creates a button that opens a dialog, unless the session is read-only.
+ * In a table, `what` names the row in the button's accessible label.
+ */
 export const action = (text, onclick, what) =>
   session.may_change && h('button', { type: 'button', 'aria-haspopup': 'dialog', 'aria-label': what && `${text}: ${what}`, onclick }, text);
 
@@ -38,8 +44,8 @@ export const note = (text, kind = '') => h('div', { class: `note ${kind}` }, h('
 export const problem = (error) => h('div', { class: 'note bad', role: 'alert' }, h('p', {}, error.message || String(error)));
 
 /**
- * A part of a page that loads itself, and again `every_ms` after each answer while it is shown (0: never), but not while somebody
- * selects text or is in a dialog.
+ * Creates a section that loads its data, and reloads it `every_ms` after each response (0: never)
+ * while it is visible. Reloading pauses while text is selected or a dialog is open.
  */
 export function live(load, draw, every_ms = REFRESH_MS) {
   const box = h('div', {}, h('p', { class: 'quiet' }, '…'));
@@ -48,7 +54,7 @@ export function live(load, draw, every_ms = REFRESH_MS) {
     const number = ++newest;
     const [content, error] = await load().then(draw).then((drawn) => [drawn], (thrown) => [problem(thrown), thrown]);
     if (number !== newest) return;
-    // Screen readers would read the same error again and again.
+    // An unchanged error is not rendered again, because screen readers would repeat it.
     if (!error || error.message !== failure?.message) replace(box, content);
     failure = error;
   };
@@ -67,8 +73,8 @@ export function live(load, draw, every_ms = REFRESH_MS) {
 }
 
 /**
- * A list that grows when one asks for more. `next()` returns the next `elements`, and whether `isMore` follows; after an error
- * it is called again. Without any elements there is `nothing`.
+ * Creates a list with a "Load more" button. `next()` returns `{ elements, isMore }`, and may be
+ * called again after an error. `nothing` is the text for an empty list.
  */
 export function growing(next, nothing) {
   const [list, state] = [h('div'), h('div', { 'aria-live': 'polite' })];
@@ -93,7 +99,7 @@ export function growing(next, nothing) {
   return h('div', {}, list, state, button);
 }
 
-/** Fields that narrow a page down, by their names and labels. Their values are in its address. */
+/** Creates a filter form from a map of field names to labels. The values are stored in the URL. */
 export function filters(labels, query) {
   const field = ([name, label]) => h('div', { class: 'grow' },
     h('label', { for: name }, label), h('input', { id: name, name, value: query.get(name), autocomplete: 'off' }));
@@ -105,7 +111,7 @@ export function filters(labels, query) {
   return h('form', { class: 'row', onsubmit: submit }, Object.entries(labels).map(field), h('button', {}, t('Filter')));
 }
 
-/** Puts new content into a box. Who was at something there by keyboard stays at it, and tables stay where they were scrolled to. */
+/** Replaces the content of `box`, and preserves the keyboard focus and the tables' scroll positions. */
 function replace(box, content) {
   const key = (element) => element.getAttribute('aria-label') ?? element.getAttribute('href') ?? element.id + element.textContent;
   const tables = () => [...box.querySelectorAll('.scroll')];
@@ -116,7 +122,10 @@ function replace(box, content) {
   if (focused) [...box.querySelectorAll('a, button, .scroll')].find((element) => key(element) === focused)?.focus({ preventScroll: true });
 }
 
-/** Rows under headings; one that begins with `>` stands above numbers, an empty one above buttons. Without rows there is `nothing`. */
+/**
+ * Creates a table. A heading that starts with `>` marks a numeric column, and an empty heading
+ * marks a column of buttons. `nothing` is the text for an empty table.
+ */
 export function table(name, headings, rows, nothing) {
   if (rows.length === 0) return h('p', { class: 'quiet' }, nothing);
   const column = (at) => (headings[at].startsWith('>') ? 'number' : null);
@@ -128,13 +137,14 @@ export function table(name, headings, rows, nothing) {
     isCut && h('p', { class: 'quiet' }, t('{0} to {1} of {2}', 1, number(ROWS_MAX), number(rows.length))));
 }
 
-/** Named figures beside each other. */
+/** Creates a row of labelled statistics. */
 export const figures = (pairs) =>
   h('dl', { class: 'figures' }, Object.entries(pairs).map(([name, value]) => h('div', {}, h('dt', {}, name), h('dd', {}, value))));
 
 /**
- * A list that is searched, sorted and turned page by page. `load` gets what to ask for; `draw` returns the rows of an answer
- * in a table. The address says what is shown, so that one can go back to it.
+ * Creates a searchable, sortable, paginated list. `load` receives the query parameters, and `draw`
+ * renders a response as a table. The parameters are stored in the URL, so the back button restores
+ * them.
  */
 export function pages(orders, load, draw) {
   const COUNT = 50;
@@ -142,7 +152,7 @@ export function pages(orders, load, draw) {
   const wanted = { search: '', order: 'NAME', from: 0, ...Object.fromEntries(new URLSearchParams(query)) };
   wanted.from = Number(wanted.from);
   const list = live(() => load({ ...wanted, count: COUNT }), (answer) => {
-    // What was on this page has been deleted.
+    // The page is past the end of the list, because items were deleted.
     if (wanted.from > 0 && wanted.from >= answer.total_count) return set({ from: 0 });
     const last = Math.min(wanted.from + COUNT, answer.total_count);
     const turn = (text, by, may) => h('button', { type: 'button', disabled: !may, onclick: () => set({ from: wanted.from + by }) }, text);
@@ -170,8 +180,8 @@ export function pages(orders, load, draw) {
 }
 
 /**
- * The last hour in plots that the broker draws. Each of `series` has a name, the fields of the answer with the plot and with the
- * value of a sample, and what makes a text of a value.
+ * Shows the broker's SVG plots of the last hour. Each of `series` is an array of the title, the
+ * response field with the SVG, the sample field with the value, and a value formatter.
  */
 export function plots(load, ...series) {
   const plot = (answer, [name, svgField, field, text]) => {
@@ -182,22 +192,22 @@ export function plots(load, ...series) {
       h('div', { class: 'scroll', tabindex: 0, role: 'img', 'aria-label': `${name}: ${summary}` }, svg));
   };
   const draw = (answer) => (answer.samples.length ? h('div', { class: 'plots' }, series.map((one) => plot(answer, one)))
-    : h('p', { class: 'quiet' }, t('The first figures come within a minute.')));
+    : h('p', { class: 'quiet' }, t('The first data points appear within a minute.')));
   return [h('h2', {}, t('The last hour')), live(load, draw, PLOTS_REFRESH_MS).box];
 }
 
-/** A `line` for a command, in a `box` with a button that copies it. */
+/** Returns the `line` element for a command, and a `box` that wraps it with a copy button. */
 export function copyable() {
   const line = h('code', { class: 'command' });
-  // Browsers have no clipboard for pages without TLS: there it is only selected.
+  // The clipboard API needs a secure context. Without one, the command is only selected.
   const copy = () => {
     getSelection().selectAllChildren(line);
     navigator.clipboard?.writeText(line.textContent).catch(() => {});
   };
-  return { line, box: h('div', { class: 'copyable' }, h('small', {}, t('The same on the command line:')), line, h('button', { type: 'button', onclick: copy }, t('Copy'))) };
+  return { line, box: h('div', { class: 'copyable' }, h('small', {}, t('Equivalent command:')), line, h('button', { type: 'button', onclick: copy }, t('Copy'))) };
 }
 
-/** A command line of these words for this cluster, ready to be pasted. What is undefined is left out. */
+/** Builds a shell-quoted `raftmq` command line for this cluster. Undefined words are omitted. */
 export function command(...words) {
   const quoted = (word) => (/^[\w.,:/=@+-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
   const isOfClient = words[0] === 'message' && ['send', 'recall'].includes(words[1]);
@@ -206,10 +216,13 @@ export function command(...words) {
   return ['raftmq', ...words.filter((word) => word !== undefined).map(String).map(quoted)].join(' ');
 }
 
-/** The same for what is done in the broker group of this node alone: otherwise the command does it in all, or in another one. */
+/**
+ * Builds a command line that targets only this node's broker group. Without `--broker-group`, the
+ * command would apply to all groups or to a different one.
+ */
 export const commandHere = (...words) => command(...words, ...option('--broker-group', session.group));
 
-/** An option of a command, if it has a value. */
+/** Returns the words of a command-line option, or no words if the value is empty. */
 export function option(name, value) {
   if (value === undefined || value === '') return [];
   return String(value).startsWith('-') ? [`${name}=${value}`] : [name, value];
@@ -230,11 +243,12 @@ function control(name, { label, type = 'text', value = '', options, hint, option
 }
 
 /**
- * Asks for what an action needs, and carries it out.
+ * Opens a dialog that collects the inputs of an action and executes it.
  *
- * `typed(values)` is the command that does the same, `preview(values)` shows what would happen first, and `run(values, say)`
- * does it; `say` tells how far it is, and returns false when the dialog was closed. What `run` returns is the page to go to, if
- * it is another one.
+ * - `typed(values)` returns the equivalent command line.
+ * - `preview(values)`, if given, renders a dry run that the user sees before confirming.
+ * - `run(values, say)` executes the action, and may return the URL fragment of the next page.
+ *   `say(text)` shows progress, and returns false once the dialog is closed.
  */
 export function ask({ title, about, fields = {}, typed, preview, run }) {
   const { line, box } = copyable();
@@ -251,7 +265,7 @@ export function ask({ title, about, fields = {}, typed, preview, run }) {
   const update = () => {
     isShown = !preview;
     line.textContent = typed(values());
-    submit.textContent = isShown ? title : t('Show what would happen');
+    submit.textContent = isShown ? title : t('Preview');
     result.replaceChildren();
   };
   form.addEventListener('input', update);
@@ -285,11 +299,11 @@ export function ask({ title, about, fields = {}, typed, preview, run }) {
   dialog.showModal();
 }
 
-/** Asks before something is gone for good: its name has to be typed. */
+/** Opens a dialog that confirms a permanent deletion by making the user type the name. */
 export function askToDelete(title, name, typed, run) {
   const fields = { name: { label: t('Type {0} to confirm', name), autocomplete: 'off' } };
   const checked = (values, say) => {
-    if (values.name !== name) throw new Error(t('This is not {0}', name));
+    if (values.name !== name) throw new Error(t('The name does not match {0}', name));
     return run(say);
   };
   ask({ title, about: t('This cannot be undone.'), fields, typed: () => typed, run: checked });
@@ -297,7 +311,7 @@ export function askToDelete(title, name, typed, run) {
 
 export const number = (value) => new Intl.NumberFormat(language, { maximumFractionDigits: value < 10 ? 1 : 0 }).format(value);
 
-/** A number in the largest unit of which there is enough: from where on, size, name. */
+/** Formats a value in the largest unit whose threshold it reaches. Units are `[threshold, size, name]`. */
 function scaled(value, units) {
   const [, size, unit] = units.findLast(([from]) => value >= from) ?? units[0];
   return `${number(value / size)} ${unit}`;
@@ -312,7 +326,7 @@ export const duration = (ms) => scaled(ms, TIMES);
 export const rate = (value) => t('{0}/s', number(value));
 export const bytes = (value) => scaled(value, SIZES);
 
-/** Milliseconds since 1970, or a text like 2026-01-31T10:00:00Z, in the time of this browser. */
+/** Renders a Unix time in milliseconds or an RFC 3339 timestamp in the browser's time zone. */
 export function time(value) {
   const date = new Date(value);
   return h('time', { datetime: date.toISOString() }, date.toLocaleString(language, { dateStyle: 'short', timeStyle: 'medium' }));

@@ -1,4 +1,4 @@
-// Dead letters; and what waits: delayed messages and transactions.
+// The Dead letters page, and the Pending page with delayed messages and transactions.
 
 import { change, get, getMessages, path } from './api.js';
 import { COUNT, COUNT_MAX, show } from './messages.js';
@@ -6,39 +6,43 @@ import { action, ask, command, commandHere, duration, filters, growing, h, link,
 import { t } from './words.js';
 
 const SECOND_MS = 1000;
-/** Dead letters that are read for one page of those that pass a filter. */
+/** The maximum number of dead letters scanned to fill one filtered page. */
 const SEARCHED_MAX = 1000;
 
 const VERBS = {
-  redrive: { title: t('Send back'), about: t('They go back to the topics from which they came. Every group of these topics receives them.') },
-  purge: { title: t('Purge'), about: t('They are gone for good.') },
+  redrive: { title: t('Redrive'), about: t('The dead letters return to their original topics. Every consumer group of those topics will receive them.') },
+  purge: { title: t('Purge'), about: t('The dead letters will be deleted permanently.') },
 };
 
-/** The queue with the dead letters of a group. It comes with the first one. */
+/** Returns a group's dead-letter queue, or undefined before the first dead letter creates it. */
 const queueOf = (group) => get(path`v1/topics/${`%DLQ%${group}`}`).then(({ queues }) => queues[0], (error) => {
   if (error.status !== 404) throw error;
 });
 
-/** Browsers log the request for a missing queue as an error. A user who may not read the list has to try all the same. */
+/**
+ * Returns whether a group may have dead letters. This avoids requesting a missing queue, which
+ * browsers log as an error. Returns true if the list cannot be read, for example without
+ * permission.
+ */
 const mayHaveAny = (group) => get('v1/dead-letters').then(({ queues }) => queues.some((queue) => queue.group === group), () => true);
 
-/** Sends back or purges one page of dead letters. */
+/** Redrives or purges one page of dead letters. */
 const move = (verb, group, fields) => change('POST', path`v1/dead-letters/${group}/${verb}`, fields).catch((error) => {
   if (verb === 'redrive' && error.status === 403) {
-    error.message += `. ${t('Sending back needs Update on the group and Pub on the topic. Without a topic, it needs Pub on all topics.')}`;
+    error.message += `. ${t('Redriving requires the Update permission on the group and Pub on the topic. Without a topic filter, it requires Pub on all topics.')}`;
   }
   throw error;
 });
 
-/** The same for all that pass a filter, at a limited rate. */
+/** Opens the dialog that redrives or purges all matching dead letters at a limited rate. */
 function sweep(verb, group, query) {
   const call = ({ topic, tags }, others) => move(verb, group, { topic, filter: tags && { type: 'TAG', expression: tags }, ...others });
   ask({
     ...VERBS[verb],
     fields: {
-      topic: { label: t('Only those of this topic'), optional: true, value: query.get('topic') },
-      tags: { label: t('Only with one of these tags, such as a || b'), optional: true, value: query.get('tags') },
-      rate: { label: t('How many each second'), type: 'number', min: 1, max: 1000, value: 100 },
+      topic: { label: t('Filter by topic'), optional: true, value: query.get('topic') },
+      tags: { label: t('Filter by tags, such as a || b'), optional: true, value: query.get('tags') },
+      rate: { label: t('Messages per second'), type: 'number', min: 1, max: 1000, value: 100 },
     },
     typed: ({ topic, tags, rate }) => commandHere('dlq', verb, group, ...option('--topic', topic), ...option('--filter', tags), '--rate', `${rate}/s`, '--execute'),
     preview: async (values) => {
@@ -46,7 +50,8 @@ function sweep(verb, group, query) {
       return next_offset === undefined ? t('{0} messages', number(done_count)) : t('{0} of the first 1000 messages, and all later ones', number(done_count));
     },
     run: async (values, say) => {
-      // Those that were sent back and die again meanwhile are left alone.
+      // The end offset is fixed now, so that messages that are dead-lettered again are not redriven
+      // twice.
       const end = (await queueOf(group))?.max_offset;
       let [done, from] = [0, 0];
       while (from < end) {
@@ -60,15 +65,15 @@ function sweep(verb, group, query) {
   });
 }
 
-/** The same for one. */
+/** Opens the dialog that redrives or purges one dead letter. */
 function moveOne(verb, group, { message_id, queue_offset: offset, dead_letter_queue: origin }) {
   ask({
     title: VERBS[verb].title,
-    about: [message_id, h('br'), verb === 'purge' ? t('This cannot be undone.') : t('Every group of {0} receives it.', origin?.topic)],
+    about: [message_id, h('br'), verb === 'purge' ? t('This cannot be undone.') : t('Every consumer group of {0} will receive the message.', origin?.topic)],
     typed: () => commandHere('dlq', verb, group, ...option('--topic', origin?.topic), '--offset', offset, '--execute'),
     run: async () => {
       const { done_count } = await move(verb, group, { topic: origin?.topic, from_offset: offset, to_offset: offset + 1, count: 1 });
-      if (done_count === 0) throw new Error(t('Nothing was changed: it is gone already, or its topic was deleted, has moved or is compacted.'));
+      if (done_count === 0) throw new Error(t('Nothing was changed. The dead letter no longer exists, or its topic was deleted, has moved or is compacted.'));
     },
   });
 }
@@ -92,14 +97,14 @@ function ofGroup(group, query) {
       at = messages.length ? messages.at(-1).system_properties.queue_offset + 1 : end;
     }
     offset = at;
-    if (!found.length && at < end) found.push(h('p', { class: 'quiet' }, t('None among {0} messages.', number(read))));
+    if (!found.length && at < end) found.push(h('p', { class: 'quiet' }, t('No matches in {0} scanned messages.', number(read))));
     return { elements: found, isMore: at < end };
   };
   return [
     h('h1', {}, t('Dead letters of {0}', group)),
-    h('p', { class: 'row' }, action(t('Send back all'), () => sweep('redrive', group, query)), action(t('Purge all'), () => sweep('purge', group, query)),
+    h('p', { class: 'row' }, action(t('Redrive all'), () => sweep('redrive', group, query)), action(t('Purge all'), () => sweep('purge', group, query)),
       link(t('Consumer group'), 'groups', group)),
-    filters({ topic: t('Only those of this topic'), tags: t('Only with one of these tags, such as a || b') }, query),
+    filters({ topic: t('Filter by topic'), tags: t('Filter by tags, such as a || b') }, query),
     growing(next, t('None.')),
   ];
 }
@@ -110,14 +115,14 @@ export function deadLetters([group], query) {
   return [
     h('h1', {}, t('Dead letters')),
     live(() => get('v1/dead-letters'), ({ queues }) => table(t('Dead letters'), [t('Group'), `>${t('Messages')}`, t('The oldest'), t('The newest')], queues.map(row),
-      t('None: every message was consumed within the deliveries that its group allows.'))).box,
+      t('None: no message has exhausted its delivery attempts.'))).box,
   ];
 }
 
 function recall(message) {
   ask({
     title: t('Recall the message'),
-    about: t('It is never delivered.'),
+    about: t('The message will not be delivered.'),
     typed: () => command('message', 'recall', message.topic, message.recall_handle),
     run: async () => void await change('POST', path`v1/topics/${message.topic}/messages/recall`, { recall_handle: message.recall_handle }),
   });
@@ -126,7 +131,7 @@ function recall(message) {
 export function waiting(_, query) {
   const topic = query.get('topic') ?? '';
   const found = (name, id) => h('a', { href: `#/messages?${new URLSearchParams({ topic: name, by: 'id', what: id })}` }, id);
-  /** Where each page up to the shown one begins; the first needs nothing. */
+  /** The start cursors of the pages from the second one to the current one. */
   const starts = [];
   const turn = (text, may, step) => h('button', { type: 'button', disabled: !may, onclick: () => { step(); list.refresh(); } }, text);
   const delayed = ({ messages, next, stopped_at_ms: stopped }) => [
@@ -146,7 +151,7 @@ export function waiting(_, query) {
       t('None: every producer has committed or rolled back.')),
   ];
   return [
-    h('h1', {}, t('Pending')), filters({ topic: t('Only those of this topic') }, query),
+    h('h1', {}, t('Pending')), filters({ topic: t('Filter by topic') }, query),
     h('h2', {}, t('Transactions')), live(() => get('v1/transactions', { topic }), transactions).box,
     h('h2', {}, t('Delayed messages')), list.box,
   ];

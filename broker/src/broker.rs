@@ -1,4 +1,5 @@
-//! Wiring: build a node, start it, stop it in order. The only place where everything meets.
+//! Broker lifecycle: wires the components of a node together, starts its listeners and background
+//! tasks, and shuts them down in order.
 
 use std::io;
 use std::net::SocketAddr;
@@ -71,33 +72,34 @@ use crate::state::Applier;
 use crate::state::SharedState;
 use crate::state::Wake;
 
-/// Calls one connection may have under way.
+/// The maximum number of concurrent HTTP/2 streams (requests) per connection.
 const STREAMS_MAX: u32 = 4096;
-/// Calls that a client takes back before anybody has looked at them. One that does so again and again only costs
-/// others their time, and loses its connection.
+/// The maximum number of streams that a client may reset before the server accepts them. Repeated
+/// resets only waste server time, so exceeding the limit closes the connection.
 const RESETS_MAX: usize = 100;
-/// Bytes of a question about health or the API: names of services.
+/// The maximum size of a health check or reflection request, which contains only service names.
 const QUESTION_BYTES_MAX: usize = 4 << 10;
-/// How far below its port the "VIP channel" of a classic broker is, which older clients may be told to use.
+/// The distance below a remoting port of RocketMQ's "VIP channel" port, which older clients may be
+/// configured to use.
 const VIP_PORT_DISTANCE: u32 = 2;
-/// How long a stopping node keeps answering requests in progress.
+/// The time that a stopping node waits for in-flight requests to complete.
 const DRAIN: Duration = Duration::from_secs(5);
 
-/// Why a node could not start.
+/// An error that prevents a node from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// A listening address cannot be used.
-    #[error("could not listen on {address}: {source}")]
+    /// Binding a listen address failed.
+    #[error("failed to listen on {address}: {source}")]
     Listen {
-        /// The address.
+        /// The configured listen address.
         address: String,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The certificate.
+    /// Loading the TLS certificates failed.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The data or the broker group.
+    /// Opening the data directory or starting the Raft group failed.
     #[error(transparent)]
     Raft(#[from] raftmq_raft_store::StartError),
 }
@@ -114,15 +116,17 @@ pub struct Broker {
 }
 
 impl Broker {
-    /// Starts a node; returns when it listens. See [`Self::ready`].
+    /// Starts a node and returns once all its ports are listening. Use [`Self::ready`] to wait for
+    /// a leader.
     ///
     /// # Errors
-    /// See [`StartError`].
+    /// Returns a [`StartError`] if the certificates cannot be loaded, the Raft group fails to
+    /// start, or an address cannot be bound.
     pub fn start(
         config: Config,
         metrics: PrometheusHandle,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        // Boxed, so that a node is compiled into this crate and not again into each that awaits it.
+        // Boxing compiles the startup future once, here, instead of in every crate that awaits it.
         Box::pin(Self::open(config, metrics))
     }
 
@@ -130,18 +134,18 @@ impl Broker {
         describe_metrics();
         let config = Arc::new(config);
         let stop = CancellationToken::new();
-        // Before the first connection to another node, which may ask for a certificate.
+        // Load the certificates before connecting to any peer, which may require mutual TLS.
         let host = config.client_advertise.rsplit_once(':').map_or("", |(host, _)| host);
         let tls = config.tls.load(&[host.to_owned()], config.plaintext)?;
         let on_fatal: FatalHandler = Arc::new(|error| {
-            // After a failed write the page cache cannot be trusted; the others continue without this node.
-            end_process(&format!("this node cannot go on with its data: {error}"));
+            // The page cache cannot be trusted after a failed write. The other nodes keep serving.
+            end_process(&format!("unrecoverable storage error: {error}"));
         });
         let machine = |applier| Box::new(applier) as Box<dyn Apply>;
         let (node, raft) = assemble(config.clone(), on_fatal, machine, stop.clone()).await?;
 
-        // Not before the data is open: who is let in must be answered, and who is refused goes to
-        // another node at once.
+        // Bind only after the data is open. An accepted connection must be served, whereas a
+        // refused client fails over to another node immediately.
         let peers = net::Listener::bind(&config.peer_listen)
             .map_err(|source| listen_error(&config.peer_listen, source))?;
         let shares = Shares::of(config.descriptors);
@@ -151,7 +155,8 @@ impl Broker {
         let http_listener = http_listener.name("http");
         let (classic, classic_connections) = remoting::channel();
         let client = bind(&config.client_listen, tls.clone(), shares.clients).await?;
-        // Asks for a certificate: name servers show theirs when they relay a call.
+        // The client port requests a client certificate, because name servers present one when they
+        // forward a request.
         let client = client.role(Role::Stranger).classic(classic);
         let remoting = remoting_listeners(&config, tls, &client).await?;
         let addresses = (client.local_addr(), admin.local_addr(), http_listener.local_addr());
@@ -198,55 +203,58 @@ impl Broker {
         })
     }
 
-    /// Where clients connect.
+    /// Returns the bound address of the client port.
     pub fn client_address(&self) -> SocketAddr {
         self.client_address
     }
 
-    /// Where operators connect.
+    /// Returns the bound address of the admin port.
     pub fn admin_address(&self) -> SocketAddr {
         self.admin_address
     }
 
-    /// Where browsers, metrics and probes are served.
+    /// Returns the bound address of the HTTP port, which serves the console, metrics and probes.
     pub fn http_address(&self) -> SocketAddr {
         self.http_address
     }
 
-    /// How often `apply` held the state lock for too long. For tests: only a debug build counts it.
+    /// Returns how many times the state machine held the state lock for too long. Intended for
+    /// tests; only debug builds count.
     pub fn long_write_count(&self) -> u64 {
         self.node.state.long_write_count.load(Ordering::Relaxed)
     }
 
-    /// Resolves when the group has a leader that serves.
+    /// Waits until the broker group has a leader that is ready to serve requests.
     pub async fn ready(&self) {
         let mut leadership = self.node.leadership.clone();
-        // An error means that the group ended; `failed` tells.
+        // An error means that Raft has stopped, which `failed` reports.
         let _ = leadership.wait_for(|now| *now != Leadership::None).await;
     }
 
-    /// Resolves with the reason when the node has stopped on its own. The process must end then.
+    /// Waits for a fatal error that stops the node, and returns it. The caller must then exit the
+    /// process.
     pub async fn failed(&self) -> RaftEnd {
         self.node.raft.failed().await
     }
 
-    /// Hands leadership over, answers what is under way, stops.
+    /// Shuts down gracefully: transfers leadership, drains in-flight requests and stops Raft.
     pub async fn shutdown(self) {
         self.node.raft.hand_over().await;
         self.stop().await;
     }
 
-    /// Stops without handing leadership over: for when the whole group stops.
+    /// Stops the node without transferring leadership. Use this when the whole broker group stops.
     pub async fn stop(self) {
         self.stop.cancel();
         if tokio::time::timeout(DRAIN, self.tasks.wait()).await.is_err() {
-            tracing::warn!(waited_s = DRAIN.as_secs(), "some calls were still under way");
+            tracing::warn!(waited_s = DRAIN.as_secs(), "timed out draining in-flight requests");
         }
         self.raft.shutdown().await;
     }
 }
 
-/// A node that takes part in its group as soon as peers are served, and serves nobody yet.
+/// Builds a node without binding any port. The node participates in Raft once the caller serves the
+/// peer port.
 pub(crate) async fn assemble(
     config: Arc<Config>,
     on_fatal: FatalHandler,
@@ -289,7 +297,7 @@ pub(crate) async fn assemble(
     Ok((node, raft))
 }
 
-/// Wakes receives and pulls that wait for messages when some were stored.
+/// Returns the callback that wakes long-polling receives and pulls when messages are stored.
 fn waker(state: Arc<SharedState>, lanes: Arc<Lanes>, pulls: Arc<WaitingPulls>) -> Wake {
     let threads = task::Handle::current();
     Box::new(move |stored, lite_topics| {
@@ -298,21 +306,24 @@ fn waker(state: Arc<SharedState>, lanes: Arc<Lanes>, pulls: Arc<WaitingPulls>) -
             pulls.wake(stored);
         }
         if !lite_topics.is_empty() {
-            // May wait for a receive that is looking for messages.
+            // Use a separate task, because this may block on a receive that is scanning for
+            // messages.
             let (state, lanes, lite_topics) = (state.clone(), lanes.clone(), lite_topics.to_vec());
             threads.spawn(async move { lanes.wake_lite(&state, &lite_topics) });
         }
     })
 }
 
-/// What the nodes of a group do for each other's clients and operators, and its leader for other groups.
+/// Returns the gRPC services of the peer port: forwarded client requests, forwarded admin requests,
+/// and metadata sync with other broker groups.
 pub(crate) fn for_peers(node: &Node) -> Routes {
     let only_own = OnlyOwnBrokerGroup { node: node.clone(), keeps_connections: true };
     let relay = RelayServer::new(RelayService::new(node.clone()))
         .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
     let admin = AdminServer::new(OperatorService::new(node.clone(), Source::PeerPort));
     let definitions = DefinitionsServer::new(DefinitionsService(node.clone()));
-    // The leaders of all other groups may connect for these: too many to keep.
+    // The leader of every other broker group may connect for metadata sync. These are too many
+    // connections to protect from eviction.
     let others = OnlyOwnBrokerGroup { keeps_connections: false, ..only_own.clone() };
     let definitions = InterceptedService::new(definitions, others);
     Routes::new(net::of_this_node(InterceptedService::new(relay, only_own.clone())))
@@ -320,13 +331,15 @@ pub(crate) fn for_peers(node: &Node) -> Routes {
         .add_service(net::of_this_node(definitions))
 }
 
-/// A node that is alone in its group and serves nobody, for tests. It leads after a moment.
+/// Builds a single-node broker group without listeners, for tests. The node becomes the leader
+/// shortly afterwards.
 #[cfg(test)]
 pub(crate) async fn assemble_alone() -> (Node, RaftGroup, tempfile::TempDir) {
     assemble_alone_with(|_| ()).await
 }
 
-/// The same with a configuration that `change` has changed.
+/// Builds a single-node broker group for tests, after applying `change` to the default
+/// configuration.
 #[cfg(test)]
 pub(crate) async fn assemble_alone_with(
     change: impl FnOnce(&mut Config),
@@ -344,7 +357,7 @@ pub(crate) async fn assemble_alone_with(
     (node, raft, directory)
 }
 
-/// Runs a test with a single thread for blocking work, which [`hold_up_blocking_thread`] can keep busy.
+/// Runs a test on a runtime with one blocking thread, which [`hold_up_blocking_thread`] can occupy.
 #[cfg(test)]
 pub(crate) fn with_one_blocking_thread(test: impl Future<Output = ()>) {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
@@ -352,14 +365,14 @@ pub(crate) fn with_one_blocking_thread(test: impl Future<Output = ()>) {
     runtime.block_on(test);
 }
 
-/// Keeps the only thread for blocking work busy until it is released.
+/// Occupies the runtime's only blocking thread until the returned guard is released.
 #[cfg(test)]
 pub(crate) fn hold_up_blocking_thread() -> BusyThread {
     let (busy, free) = std::sync::mpsc::channel();
     BusyThread { busy, held: tokio::task::spawn_blocking(move || free.recv()) }
 }
 
-/// See [`hold_up_blocking_thread`].
+/// A guard that keeps a blocking thread occupied.
 #[cfg(test)]
 pub(crate) struct BusyThread {
     busy: std::sync::mpsc::Sender<()>,
@@ -400,7 +413,8 @@ fn raft_config(config: &Config, on_fatal: FatalHandler) -> RaftConfig {
     }
 }
 
-/// A port with its own limit of connections: clients that fill theirs keep nobody out of the others.
+/// Binds a port with a separate connection limit, so that exhausting one port does not block access
+/// to the other ports.
 async fn bind(
     address: &str,
     tls: Option<Certificates>,
@@ -411,8 +425,9 @@ async fn bind(
     Ok(listener.limits(Limits { connections_max, ..Limits::default() }))
 }
 
-/// The ports for classic clients, each with the number of its broker name: two for each name. They share the places of
-/// the port for `clients`.
+/// Binds the remoting ports: a regular port and a VIP channel port for each broker name. Each
+/// listener is paired with the index of its broker name and shares the connection limit of
+/// `clients`.
 async fn remoting_listeners(
     config: &Config,
     tls: Option<Certificates>,
@@ -437,13 +452,13 @@ fn listen_error(address: &str, source: io::Error) -> StartError {
     StartError::Listen { address: address.to_owned(), source }
 }
 
-/// For a port that many may use.
+/// Returns a gRPC server builder with the limits for a port that many clients share.
 fn server() -> Server {
     Server::builder()
         .tcp_nodelay(true)
         .max_concurrent_streams(Some(STREAMS_MAX))
         .http2_max_pending_accept_reset_streams(Some(RESETS_MAX))
-        // A client whose host vanished must not count as alive forever.
+        // Keepalives detect a client whose host has vanished, which would otherwise stay alive.
         .http2_keepalive_interval(Some(Duration::from_secs(15)))
         .http2_keepalive_timeout(Some(Duration::from_secs(10)))
 }
@@ -467,7 +482,7 @@ async fn serve_clients(service: Service, listener: Listener, stop: CancellationT
     let served =
         server.serve_with_incoming_shutdown(listener.into_incoming(), stop.cancelled_owned()).await;
     if let Err(error) = served {
-        tracing::error!(%error, "clients are no longer served");
+        tracing::error!(%error, "gRPC server on the client port failed");
     }
 }
 
@@ -477,32 +492,33 @@ async fn serve_operators(calls: Routes, listener: Listener, stop: CancellationTo
         .serve_with_incoming_shutdown(listener.into_incoming(), stop.cancelled_owned())
         .await;
     if let Err(error) = served {
-        tracing::error!(%error, "operators are no longer served");
+        tracing::error!(%error, "gRPC server on the admin port failed");
     }
 }
 
 fn describe_metrics() {
-    metrics::describe_histogram!("raftmq_log_flush_seconds", "time of one fdatasync");
+    metrics::describe_histogram!("raftmq_log_flush_seconds", "duration of one fdatasync call");
     metrics::describe_histogram!(
         "raftmq_apply_seconds",
-        "time to apply one log entry, with the wait for those who read the state"
+        "time to apply one log entry, including the wait for readers of the state"
     );
     metrics::describe_histogram!(
         "raftmq_state_lock_seconds",
-        "how long the lock of the state was held, by source file; only times of 1 ms or more"
+        "time for which the state lock was held, by source file; holds under 1 ms are omitted"
     );
     metrics::describe_histogram!(
         "raftmq_delay_lateness_seconds",
-        "time from when a delayed message was due until it came into its queue"
+        "time from the due time of a delayed message until it was enqueued"
     );
     metrics::describe_histogram!(
         "raftmq_replicate_seconds",
-        "time from handing an entry to Raft until it is committed and applied, at the leader"
+        "time from proposing a log entry until the leader has committed and applied it"
     );
-    metrics::describe_histogram!("raftmq_commands_per_entry", "commands that shared a log entry");
-    metrics::describe_histogram!("raftmq_log_appends_per_flush", "appends that shared a flush");
-    metrics::describe_counter!("raftmq_leader_changes_total", "changes of leadership seen");
-    // Alerts see no increase in a series that begins with its first event.
+    metrics::describe_histogram!("raftmq_commands_per_entry", "commands batched per log entry");
+    metrics::describe_histogram!("raftmq_log_appends_per_flush", "log appends batched per flush");
+    metrics::describe_counter!("raftmq_leader_changes_total", "leader changes seen by this node");
+    // Initialize rare counters to zero. Alerts miss the first increase of a series that does not
+    // exist before its first event.
     for rare in [
         "raftmq_disk_stalls_total",
         "raftmq_log_damaged_segments_total",

@@ -1,6 +1,6 @@
-//! What a broker node can be told. Every limit has an entry and a reason.
+//! The configuration of a broker node and its defaults.
 //!
-//! Not here: reading files, flags and the environment (the `raftmq` binary does).
+//! The `raftmq` binary builds a [`Config`] from the configuration file, flags and environment.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -17,118 +17,130 @@ pub use raftmq_raft_store::FlushMode;
 
 use crate::state::command::FEATURE_LEVEL;
 
-/// One node of a broker group.
+/// The configuration of one node of a broker group.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Name of the cluster all groups belong to; the label `cluster` of every metric.
+    /// The name of the cluster, which is also the `cluster` label of every metric.
     pub cluster: String,
-    /// Name of the broker group, for example `broker-a`.
+    /// The name of the broker group, for example `broker-a`.
     pub broker_group: String,
-    /// Number of this node within its group, 1 or more, never given to another node.
+    /// The ID of this node within its broker group. It must be at least 1 and is never reused.
     pub node_id: u64,
-    /// Directory that holds everything durable of this node.
+    /// The directory that stores all durable data of this node.
     pub data_dir: PathBuf,
-    /// All members of the group when it is first formed, this node included.
+    /// The initial members of the broker group, including this node.
     pub members: Vec<Member>,
-    /// Where clients connect.
+    /// The listen address of the client port.
     pub client_listen: String,
-    /// `host:port` under which clients reach this node; goes into routes.
+    /// The `host:port` that routes advertise to clients for this node.
     pub client_advertise: String,
-    /// Where classic clients connect: the first of three ports, each 3 above the one before, for the three broker names of
-    /// the group. `None`: they come to `client_listen`, which those older than 5.0 cannot.
+    /// The listen address of the first remoting port. The node listens on three ports, 3 apart, one
+    /// for each broker name of the group. If `None`, remoting clients use `client_listen`, which
+    /// requires client version 5.0 or later.
     pub remoting_listen: Option<String>,
-    /// The first of these ports as clients see it, where a port is forwarded to another one. `None`: as in `remoting_listen`.
+    /// The first remoting port as advertised to clients, for use with port forwarding. If `None`,
+    /// the port of `remoting_listen` is advertised.
     pub remoting_advertise_port: Option<u16>,
-    /// Where the other nodes of the group connect.
+    /// The listen address of the peer port, used by the other nodes of the broker group.
     pub peer_listen: String,
-    /// Where operators connect.
+    /// The listen address of the admin port.
     pub admin_listen: String,
-    /// Where browsers, metrics and probes are served.
+    /// The listen address of the HTTP port, which serves the console, metrics and probes.
     pub http_listen: String,
-    /// `host:port` of every name server. Resolved anew on each reconnect.
+    /// The `host:port` of each name server. Host names are resolved again on every reconnect.
     pub name_servers: Vec<String>,
-    /// The certificates of this node, and those that others must have.
+    /// The TLS identity of this node and the CA that verifies the certificates of other parties.
     pub tls: Tls,
-    /// Who may connect without TLS. `None`: clients; without a CA, everybody.
+    /// The callers that may connect without TLS. If `None`, only clients may when a CA is
+    /// configured, and all callers may otherwise.
     pub plaintext: Option<Plaintext>,
-    /// What must be on disk before a message is acknowledged.
+    /// The durability required before a message is acknowledged.
     pub flush: FlushMode,
-    /// Size at which a segment of the commit log is closed; less on a disk that has no room for 64.
+    /// The size at which a commit log segment is sealed. The size is reduced if the disk cannot
+    /// hold 64 segments.
     pub segment_bytes: u64,
-    /// How long messages are kept, whether consumed or not. Zero: no bound.
+    /// The time for which messages are retained, consumed or not. Zero means unlimited.
     pub retention: Duration,
-    /// Upper bound of the commit log on disk; the oldest segments go first. 0: no bound.
+    /// The maximum size of the commit log on disk. The oldest segments are deleted first. Zero
+    /// means unlimited.
     pub retention_bytes: u64,
-    /// How often retention looks.
+    /// The interval between retention checks.
     pub retention_interval: Duration,
-    /// Most bytes a second that this node sends to another one that fetches a snapshot or old entries. 0: no bound. Can
-    /// change while the node runs.
+    /// The rate limit for sending snapshots and old log entries to another node. Zero means
+    /// unlimited. The limit can be changed at runtime.
     pub transfer_bytes_per_second: Arc<AtomicU64>,
-    /// Time in which the whole commit log is read once, to find damage.
+    /// The period in which the scrubber reads the whole commit log once to detect corruption.
     pub scrub_interval: Duration,
-    /// Where old messages go: a directory, or the URL of a bucket. `None`: they stay on the disks of the nodes.
+    /// The destination for tiered storage: a directory or a bucket URL. If `None`, old messages
+    /// stay on the local disks.
     pub tier_to: Option<String>,
-    /// How old messages are when they go there.
+    /// The age at which messages move to tiered storage.
     pub tier_after: Duration,
-    /// Most memory for messages that were read from there.
+    /// The capacity of the in-memory cache for messages read from tiered storage.
     pub tier_cache_bytes: u64,
-    /// Longest time for which a message may be delayed.
+    /// The maximum delivery delay of a message.
     pub delay_max: Duration,
-    /// How long a half message waits for its producer before it is asked, when it does not say.
+    /// The time until the first transaction check of a half message, unless the producer sets one.
     pub transaction_timeout: Duration,
-    /// Time between two checks of a half message.
+    /// The interval between transaction checks of a half message.
     pub transaction_check_interval: Duration,
-    /// Checks without an answer after which a half message is rolled back. 0: no bound.
+    /// The number of unresolved transaction checks after which a half message is rolled back. Zero
+    /// means unlimited.
     pub transaction_check_max: u32,
-    /// Topics come into being when they are first asked for.
+    /// Whether topics are created on first use.
     pub auto_create_topics: bool,
-    /// Consumer groups do.
+    /// Whether consumer groups are created on first use.
     pub auto_create_groups: bool,
-    /// Clients and operators must sign in, and may do what their policies allow.
+    /// Whether client and admin requests must be authenticated and authorized by ACL policies.
     pub require_auth: bool,
-    /// A super user that is created when the group has none.
+    /// The super user to create if the broker group has none.
     pub first_user: Option<Credentials>,
-    /// Files and connections that this node may have open at once; its ports share what files do not need.
+    /// The file descriptor budget of this node. The ports share the descriptors that are not
+    /// reserved for files.
     pub descriptors: usize,
-    /// The highest feature level that this node uses, from 1 to that of this version. Tests may
-    /// set [`crate::command::TEST_FEATURE_LEVEL`].
+    /// The highest feature level that this node uses, from 1 up to the level that this version
+    /// supports. Tests may set [`crate::command::TEST_FEATURE_LEVEL`].
     pub feature_level: u32,
-    /// Raft timing.
+    /// The Raft heartbeat interval and election timeouts.
     pub timing: Timing,
-    /// What operators are told of all this. `None`: nothing.
+    /// The provider of the settings that the admin API lists and changes. If `None`, no settings
+    /// are exposed.
     pub settings: Option<Arc<dyn Settings>>,
 }
 
-/// The settings of a running node as operators see and change them, without secrets. The program that starts the node
-/// implements this: it knows where they come from.
+/// Admin access to the settings of a running node, excluding secrets. The program that starts the
+/// node implements this trait, because it loads the settings.
 pub trait Settings: fmt::Debug + Send + Sync {
-    /// All of them, with what they would be after a restart. Reads the configuration file.
+    /// Returns all settings, including the values that a restart would apply. Reads the
+    /// configuration file.
     fn list(&self) -> wire::ListSettingsResponse;
 
-    /// Changes one until the node restarts. Reads the file as well.
+    /// Overrides one setting until the node restarts. Reads the configuration file.
     ///
     /// # Errors
-    /// Says what can be changed, and to what.
+    /// Returns a message that describes the changeable settings and their valid values if `key` or
+    /// `value` is not accepted.
     fn change(&self, key: &str, value: &str) -> Result<wire::Setting, String>;
 }
 
-/// A founding member of a group.
+/// An initial member of a broker group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Its node id.
+    /// The node ID of the member.
     pub node_id: u64,
-    /// `host:port` of its peer port.
+    /// The `host:port` of the member's peer port.
     pub peer_address: String,
 }
 
-/// Raft timing. Elections are to be over well within a second, without flapping under load.
+/// Raft timing parameters. The defaults aim to finish an election well within a second without
+/// flapping under load.
 #[derive(Clone, Debug)]
 pub struct Timing {
-    /// How often a leader shows that it is alive.
+    /// The interval between leader heartbeats.
     pub heartbeat: Duration,
-    /// Shortest time from the end of a leader's lease until a follower stands for election.
+    /// The minimum election timeout, measured from the expiry of the leader's lease.
     pub election_min: Duration,
-    /// Longest such time, and the length of the lease of a silent leader.
+    /// The maximum election timeout, which is also the leader lease duration.
     pub election_max: Duration,
 }
 
@@ -143,7 +155,7 @@ impl Default for Timing {
 }
 
 impl Config {
-    /// A node with the documented defaults, alone in its group, on the standard ports.
+    /// Returns the default configuration of a single-node broker group on the standard ports.
     pub fn single(data_dir: PathBuf) -> Self {
         Self {
             cluster: "DefaultCluster".to_owned(),
@@ -186,18 +198,19 @@ impl Config {
         }
     }
 
-    /// The first port for classic clients; 0 without one.
+    /// Returns the first remoting listen port, or 0 if none is configured.
     pub fn remoting_port(&self) -> u16 {
         let port = self.remoting_listen.as_ref().and_then(|it| it.rsplit_once(':')?.1.parse().ok());
         port.unwrap_or(0)
     }
 
-    /// The same as clients reach it.
+    /// Returns the first remoting port as advertised to clients.
     pub fn remoting_advertised(&self) -> u16 {
         self.remoting_advertise_port.unwrap_or(self.remoting_port())
     }
 
-    /// Settings that should be the same on all nodes of a group, since any of them may lead; by key in the file.
+    /// Returns the settings that should match on all nodes of a broker group, since any node may
+    /// become the leader. The keys are the names in the configuration file.
     pub fn common(&self) -> Vec<(&'static str, String)> {
         let ms = |duration: Duration| duration.as_millis().to_string();
         let mut name_servers = self.name_servers.clone();
@@ -224,37 +237,37 @@ impl Config {
         settings.into_iter().chain(tier_to).collect()
     }
 
-    /// Whether this node takes only those for other nodes that have a certificate.
+    /// Returns whether a peer must present a certificate signed by the configured CA.
     pub(crate) fn knows_nodes(&self) -> bool {
         let has_ca = matches!(&self.tls, Tls::Files { ca: Some(_), .. });
         has_ca && self.plaintext != Some(Plaintext::Everybody)
     }
 
-    /// What anybody can do without signing in: a sentence for each port that is open beyond this machine.
+    /// Returns a warning for each non-loopback port that allows unauthenticated access.
     pub fn open_ports(&self) -> Vec<String> {
         let is_ours = self.knows_nodes();
         let signs_in = self.require_auth;
         let as_client =
-            "can send and receive, and with mqadmin delete topics and create super users";
+            "can send and receive messages, and delete topics and create super users with mqadmin";
         let ports = [
             (
                 "peer_listen",
                 &self.peer_listen,
                 is_ours,
-                "is taken for a node, and can do everything",
+                "is trusted as a peer node and has full access",
             ),
-            ("admin_listen", &self.admin_listen, is_ours || signs_in, "can do what operators do"),
+            ("admin_listen", &self.admin_listen, is_ours || signs_in, "can run admin commands"),
             ("client_listen", &self.client_listen, signs_in, as_client),
         ];
         let classic = self.remoting_listen.iter();
         let classic = classic.map(|port| ("remoting_listen", port, signs_in, as_client));
         let ports = ports.into_iter().chain(classic);
         let open = ports.filter(|(_, port, is_closed, _)| !is_closed && !is_loopback(port));
-        open.map(|(key, port, _, what)| format!("anybody who can connect to {port} ({key}) {what}"))
+        open.map(|(key, port, _, what)| format!("any host that can reach {port} ({key}) {what}"))
             .collect()
     }
 
-    /// The name this node has as a broker in routes: `<group>-<node id>`.
+    /// Returns the broker name of this node in routes: `<group>-<node id>`.
     pub fn broker_name(&self) -> String {
         format!("{}-{}", self.broker_group, self.node_id)
     }

@@ -1,25 +1,27 @@
-//! Terminates a process that must not continue.
+//! Immediate process exit after a fatal error.
 
 use std::sync::OnceLock;
 
-/// Exit code of a server whose log or state cannot be trusted any more.
+/// The exit code of a server whose log or state can no longer be trusted.
 const CANNOT_GO_ON: i32 = 70;
 
-/// Writes the log lines that are still in memory.
+/// The hook that flushes buffered log lines before a fatal exit.
 static FLUSH_LOG: OnceLock<fn()> = OnceLock::new();
 
-/// Makes [`end_process`] call `flush_log` before the process ends, for a program whose log is written by another thread.
+/// Registers a hook that [`end_process`] calls before exiting. A program that writes its log on a
+/// background thread uses it to flush buffered lines.
 pub fn flush_log_at_end(flush_log: fn()) {
-    // An error means that one is set already.
+    // An error means that a hook is already registered.
     let _first = FLUSH_LOG.set(flush_log);
 }
 
-/// Ends the process at once, with exit code 70. The other nodes keep running, and the supervisor restarts this process.
+/// Logs `why` and exits immediately with code 70. The other nodes keep running, and the supervisor
+/// restarts this process.
 ///
-/// Without what runs at an ordinary exit: that would take RocksDB apart while other threads are in it,
-/// and end in an abort.
+/// Exit handlers are skipped, because they would tear down RocksDB while other threads still use
+/// it, which aborts the process.
 pub fn end_process(why: &str) -> ! {
-    tracing::error!(why, "ending the process");
+    tracing::error!(why, "fatal error; exiting");
     if let Some(flush_log) = FLUSH_LOG.get() {
         flush_log();
     }

@@ -1,4 +1,5 @@
-//! Decoders that are not public, for `fuzz/`. Tests compile this too, so that it keeps up with the code.
+//! Entry points that expose private decoders to the targets in `fuzz/`. Test builds also compile
+//! this module, so that it stays up to date.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -13,21 +14,22 @@ use crate::call::handle;
 use crate::lanes::Filter;
 use crate::state::rules;
 
-/// Parses a filter expression, and asks it about a message with these properties.
+/// Parses a filter expression and evaluates it against a message with the given properties.
 pub fn filter(expression: &str, properties: &str) {
     let properties = properties::parse(properties).into_iter().collect();
     let message = Message { properties, ..Default::default() };
     for filter_type in [FilterType::Tag, FilterType::Sql] {
         if let Ok(filter) = Filter::parse(filter_type, expression) {
             filter.matches_message(&message, false);
-            // As nodes tell each other.
+            // The filter must round-trip through the text form that nodes exchange.
             let (filter_type, text) = filter.text();
             assert_eq!(Filter::parse(filter_type, &text).ok(), Some(filter));
         }
     }
 }
 
-/// Takes a receipt handle or a recall handle apart, also as if its hash were right.
+/// Decodes `text` as a receipt handle and as a recall handle, both as given and with a valid
+/// checksum appended.
 pub fn handle(text: &str) {
     for text in [text.to_owned(), handle::seal(text.to_owned())] {
         if let Some((receipt, maker)) = handle::decode_with_maker(&text) {
@@ -41,30 +43,34 @@ pub fn handle(text: &str) {
     }
 }
 
-/// Decompresses the body of a message.
+/// Decompresses a message body with each supported codec.
 pub fn body(body: &[u8]) {
     for encoding in [Encoding::Gzip, Encoding::Zlib, Encoding::Lz4, Encoding::Zstd] {
         let _ = compression::plain_bytes(encoding, body, 1 << 20);
     }
 }
 
-/// Decodes the JSON body of a classic request: as a heartbeat, a lock, an assignment, a consumer group, a user and policies.
+/// Decodes the JSON body of a remoting request as a heartbeat, a lock request, an assignment query,
+/// a consumer group, a user and a list of policies.
 pub fn json_body(body: &[u8]) {
     crate::remoting::fuzz(body);
 }
 
-/// Decodes a request to the console's API for each route. The first line is the query, and the rest is the body.
+/// Decodes a console API request for every route. The first line is the query string, and the rest
+/// is the body.
 pub fn console_request(request: &str) {
     let (query, body) = request.split_once('\n').unwrap_or((request, ""));
     crate::console::fuzz(query, &Bytes::copy_from_slice(body.as_bytes()));
 }
 
-/// Decodes MessagePack from another node: as each relayed call, as each answer, and as a notice.
+/// Decodes MessagePack from a peer as every forwarded request type, every response type and a
+/// client notification.
 pub fn relayed(bytes: &[u8]) {
     crate::service::fuzz(bytes);
 }
 
-/// Parses the resources, actions and networks of the policies in an encoded request.
+/// Parses the resources, actions and networks of the policies in an encoded
+/// `UpdatePoliciesRequest`.
 pub fn policies(request: &[u8]) {
     for policy in UpdatePoliciesRequest::decode(request).unwrap_or_default().added {
         let _ = rules::checked(policy);

@@ -1,7 +1,9 @@
-//! Metrics and probes over HTTP. The same port has the console (`console`).
+//! HTTP endpoints for Prometheus metrics and health probes. The console shares this port.
 //!
-//! `/livez` fails when the process should be ended, `/readyz` when clients should not be sent here and no other node
-//! be stopped, `/startupz` until the node has taken part in its group once.
+//! - `/livez` fails when the process should be restarted.
+//! - `/readyz` fails when clients should not be routed to this node and no other node should be
+//!   stopped.
+//! - `/startupz` fails until the node has joined its broker group.
 
 use std::sync::Arc;
 
@@ -27,11 +29,12 @@ use crate::node::Node;
 struct Sources {
     node: Node,
     metrics: PrometheusHandle,
-    /// Locked by each scrape: several at once would only take processors from clients.
+    /// The lock serializes scrapes, because concurrent scrapes would only take CPU time from
+    /// clients.
     timers: Arc<Mutex<TimerCache>>,
 }
 
-/// The pages of one node.
+/// Returns the router for the metrics and probe endpoints of `node`.
 pub(crate) fn router(node: Node, metrics: PrometheusHandle) -> Router {
     Router::new()
         .route("/metrics", get(render))
@@ -45,7 +48,7 @@ async fn render(State(sources): State<Sources>, request: Request) -> Result<Resp
     let Sources { node, metrics, timers } = sources;
     let caller = request.extensions().get::<Caller>();
     let address = caller.map_or_else(String::new, |caller| caller.address.to_string());
-    // Locked until the work ends, even if the client has gone.
+    // The blocking task owns the guard, so the lock stays held even if the client disconnects.
     let mut timers = timers.lock_owned().await;
     let text = node.reading(move |node| {
         let of_names = gauges::collect(node, &mut timers);
@@ -56,7 +59,8 @@ async fn render(State(sources): State<Sources>, request: Request) -> Result<Resp
     if !held.try_hold(text.len()) {
         return Err(StatusCode::SERVICE_UNAVAILABLE);
     }
-    // Some MiB where there are many topics, and anybody can ask for them without reading the answer.
+    // With many topics the page is several MiB, and an unauthenticated client can request it
+    // without ever reading it. Charge it to the memory budget until it is sent.
     let page = hold_data_until_sent(text.into(), held);
     Ok(([(CONTENT_TYPE, "text/plain; charset=utf-8")], page).into_response())
 }

@@ -1,10 +1,11 @@
-//! Calls go downwards only: each module uses modules that come after it in the table of `lib.rs`.
+//! Enforces the module layering: a module may use only the modules listed after it in the table in
+//! `lib.rs`.
 
 use std::fs;
 use std::path::Path;
 use std::path::PathBuf;
 
-/// The modules in the table, from top to bottom.
+/// Returns the modules of the layer table, from top to bottom.
 fn layers() -> Vec<&'static str> {
     let rows = include_str!("lib.rs").lines().filter_map(|line| line.strip_prefix("//! | "));
     let cells = rows.filter_map(|row| row.split('|').nth(1));
@@ -16,13 +17,13 @@ fn files(directory: &Path) -> Vec<PathBuf> {
     paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
-/// The lines of a file, without its tests and comments.
+/// Returns the lines of a source file, excluding tests and comments.
 fn code(source: &str) -> impl Iterator<Item = &str> {
     let lines = source.split("mod tests {").next().unwrap_or_default().lines();
     lines.filter(|line| !line.trim_start().starts_with("//"))
 }
 
-/// The modules that some code names with `crate::`.
+/// Returns the top-level modules that `source` references through `crate::` paths.
 fn used(source: &str) -> impl Iterator<Item = &str> {
     let names = code(source).flat_map(|line| line.split("crate::").skip(1));
     names.filter_map(|name| name.split(|c: char| !c.is_alphanumeric() && c != '_').next())
@@ -39,17 +40,17 @@ fn modules_use_only_what_is_below_them() {
         if module == "lib" || module.ends_with("_test") {
             continue;
         }
-        assert!(place(module).is_some(), "the table of lib.rs lacks {module}");
+        assert!(place(module).is_some(), "module {module} is missing from the table in lib.rs");
         let source = fs::read_to_string(&path).unwrap();
         let above = used(&source).filter(|it| *it != module && place(it) <= place(module));
         wrong.extend(above.map(|it| format!("{name} uses {it}")));
     }
-    assert!(wrong.is_empty(), "these are not below:\n{}", wrong.join("\n"));
+    assert!(wrong.is_empty(), "layering violations:\n{}", wrong.join("\n"));
 }
 
 #[test]
 fn only_protocols_name_the_wire_types_of_clients() {
-    // The protocols, and what puts a node together.
+    // The protocol modules and the modules that assemble a node.
     const MAY: [&str; 5] = ["grpc", "remoting", "broker", "simulation", "fuzzing"];
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut wrong = Vec::new();
@@ -66,5 +67,5 @@ fn only_protocols_name_the_wire_types_of_clients() {
             }
         }
     }
-    assert!(wrong.is_empty(), "these belong into grpc/ or remoting/:\n{}", wrong.join("\n"));
+    assert!(wrong.is_empty(), "wire types used outside grpc/ and remoting/:\n{}", wrong.join("\n"));
 }

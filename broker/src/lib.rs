@@ -1,20 +1,27 @@
-//! A broker node: topics, queues, groups; the life of a message.
+//! The RaftMQ broker: a Raft-replicated, RocketMQ-compatible message broker node.
 //!
-//! Each module uses only modules that come after it here (`layers_test` checks that):
+//! [`Broker`] runs one node from a [`Config`]. The nodes of a *broker group* form one Raft group.
+//! Any node accepts gRPC and remoting requests and forwards them to the leader. The leader proposes
+//! commands to the Raft log, and every replica applies the committed commands deterministically
+//! with its [`Applier`].
 //!
-//! | layer | modules | what it does |
+//! Requests run on the Tokio runtime that starts the broker. Reads that may wait for the disk run
+//! on blocking threads.
+//!
+//! Each module may depend only on the modules listed after it (`layers_test` enforces this):
+//!
+//! | layer | modules | responsibility |
 //! |---|---|---|
-//! | process | `simulation`, `fuzzing`, `broker`, `end` | puts a node together, starts and stops it |
-//! | protocols | `http`, `console`, `remoting`, `grpc` | decode a request, encode the answer |
-//! | service | [`service`] | checks a call of a client or an operator, brings it to the leader |
-//! | rules | `admin`, `background`, `produce`, `consume` | decide what happens to messages, and do what operators ask |
-//! | node | `call`, `gauges`, `node`, `lanes`, `metrics`, `refusal`, `config` | what the rules share |
-//! | log | [`log`] | a decision becomes part of a log entry |
-//! | state | [`state`] | every replica carries it out in the same way |
+//! | process | `simulation`, `fuzzing`, `broker`, `end` | assembles, starts and stops a node |
+//! | protocols | `http`, `console`, `remoting`, `grpc` | decodes requests and encodes responses |
+//! | service | [`service`] | authorizes requests and routes them to the leader |
+//! | handlers | `admin`, `background`, `produce`, `consume` | messaging and admin logic |
+//! | node | `call`, `gauges`, `node`, `lanes`, `metrics`, `refusal`, `config` | shared context |
+//! | log | [`log`] | batches commands into log entries |
+//! | state | [`state`] | applies commands deterministically on every replica |
 //!
-//! `docs/message-path.md` follows one message through the code.
-//!
-//! Not here: consensus and files (`raft-store`), routes of other groups (`namesrv`).
+//! `docs/message-path.md` follows one message through the code. Consensus and storage are in the
+//! `raft-store` crate, and cluster-wide routing is in `namesrv`.
 
 mod admin;
 mod background;

@@ -1,4 +1,4 @@
-//! Why calls are refused: each reason with its sentence. A protocol gives them its own codes.
+//! Protocol-independent request errors. Each protocol maps them to its status codes.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -18,7 +18,8 @@ use serde::Serialize;
 
 use crate::state::Rejection;
 
-/// Why a call was refused. The text is for people, and names the limit or what to do.
+/// The reason why a request was rejected. The message is for users and names the limit or the
+/// remedy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub(crate) enum Refusal {
     #[error("{}", no_topic(.0))]
@@ -28,137 +29,143 @@ pub(crate) enum Refusal {
         word = quoted(.0)
     )]
     GroupNotFound(String),
-    /// The name of a topic breaks a rule: the sentence says which.
+    /// The topic name is invalid. The string describes the violated rule.
     #[error("{0}")]
     TopicName(String),
-    /// The same for a consumer group.
+    /// The consumer group name is invalid. The string describes the violated rule.
     #[error("{0}")]
     GroupName(String),
     #[error("the request has no client id")]
     NoClientId,
-    #[error("the client id has {0} bytes; at most {LABEL_BYTES_MAX} are allowed")]
+    #[error("the client id is {0} bytes long; the limit is {LABEL_BYTES_MAX}")]
     LongClientId(usize),
     #[error("client {0} has not sent its settings to this node")]
     UnknownClient(String),
-    #[error("client id {0} belongs to another user; give each client an id of its own")]
+    #[error("client id {0} belongs to another user; use a unique id for each client")]
     ForeignClient(String),
-    #[error("access control is on: sign in with the access key and the secret key of a user")]
+    #[error("authentication required; sign the request with an access key and a secret key")]
     NotSigned,
-    #[error("there is no user {0} with this secret key")]
+    #[error("authentication failed for user {0}: unknown user or wrong secret key")]
     WrongSignature(String),
     #[error("user {0} is disabled")]
     UserDisabled(String),
     #[error(
-        "user {user} needs {actions} on {resource}: no policy allows it from {from}, or one denies it"
+        "permission denied: user {user} needs {actions} on {resource}, but no policy allows it \
+         from {from} or a policy denies it"
     )]
     NotAllowed { user: String, actions: String, resource: String, from: IpAddr },
-    #[error("only super users can do this, and user {0} is not one")]
+    #[error("permission denied: user {0} is not a super user")]
     NotSuper(String),
-    /// Something is wrong with a message.
+    /// A message failed validation.
     #[error(transparent)]
     Message(#[from] Fault),
     #[error(
-        "a {message_type} message was sent to topic {topic}, which takes {taken}: use a topic that was created with --type {}",
+        "topic {topic} accepts {taken} messages, not {message_type}; use a topic created with \
+         --type {}",
         message_type.to_lowercase()
     )]
     MessageType { topic: String, message_type: String, taken: String },
-    #[error("topic {topic} has no queue {queue_id}; it has 0 to {last}")]
+    #[error("topic {topic} has no queue {queue_id}; valid queue ids are 0 to {last}")]
     NoQueue { topic: String, queue_id: i64, last: usize },
-    #[error("offset {offset} is outside the queue, which has {min} to {max}")]
+    #[error("offset {offset} is outside the queue's range of {min} to {max}")]
     OffsetOutside { offset: i64, min: u64, max: u64 },
-    #[error("group {group} has no offset in queue {queue_id} of topic {topic}")]
+    #[error("group {group} has no committed offset for queue {queue_id} of topic {topic}")]
     NoOffset { group: String, topic: String, queue_id: u32 },
-    #[error("the message at offset {0} cannot be read at this node")]
+    #[error("the message at offset {0} cannot be read on this node")]
     Unreadable(u64),
     #[error("the receipt handle does not belong to this group and topic")]
     ForeignReceipt,
-    #[error("the recall handle is not one of a message sent to topic {0}")]
+    #[error("the recall handle does not belong to a message of topic {0}")]
     ForeignRecallHandle(String),
     #[error("the transaction id must not be blank")]
     NoTransactionId,
     #[error("transaction {transaction_id} was {how} at {}", time(*ended_ms))]
     TransactionEnded { transaction_id: String, how: String, ended_ms: u64 },
-    /// A filter expression cannot be used: the sentence says why.
+    /// The filter expression is invalid. The string describes the problem.
     #[error("{0}")]
     Filter(String),
-    #[error("the invisible duration must be {min_s} s to {max_s} s")]
+    #[error("the invisible duration must be between {min_s} s and {max_s} s")]
     InvisibleDuration { min_s: u64, max_s: u64 },
-    #[error("the deadline leaves {available_ms} ms for a wait of {asked_ms} ms")]
+    #[error("long polling for {asked_ms} ms exceeds the {available_ms} ms left by the deadline")]
     PollingTime { available_ms: u64, asked_ms: u64 },
-    #[error("a consumer cannot begin at {0} in a lite topic")]
+    #[error("invalid start position {0} for a lite topic")]
     LiteStart(i64),
-    #[error("topic {0} has the type LITE: only lite consumers can receive from it")]
+    #[error("topic {0} has type LITE; only lite consumers can receive from it")]
     OnlyLiteConsumers(String),
     #[error(
-        "consumer group {0} has members that use the gRPC protocol and members that use the remoting protocol; they \
-         cannot share its queues, and those that came first have them: give the others a group of their own"
+        "consumer group {0} has both gRPC and remoting members, which cannot share queues; the \
+         members that joined first keep the queues, so move the others to a separate group"
     )]
     MixedGroup(String),
-    /// Other nonsense.
+    /// An invalid argument that no other variant covers.
     #[error("{0}")]
     Invalid(String),
-    /// A limit is reached; later it may not be. See [`Self::over_limit`].
+    /// A resource limit was reached; a retry may succeed. Construct it with [`Self::over_limit`].
     #[error(transparent)]
     OverLimit(Limit),
-    /// A disk is nearly full: the sentence says which.
+    /// A disk is nearly full. The string identifies the disk.
     #[error("{0}")]
     DiskFull(String),
     #[error("{0}")]
     TooLarge(String),
-    /// It cannot be carried out now: there is no leader, some node is too old, or the object store does not answer.
+    /// The request cannot be served now: there is no leader, a node runs too old a version, or the
+    /// object store is unreachable.
     #[error("{0}")]
     Unavailable(String),
-    /// The state says no.
+    /// The state machine rejected the command.
     #[error(transparent)]
     Rejected(#[from] Rejection),
 }
 
-/// Which limit is reached. The figures are those of the node that refuses.
+/// The resource limit that a request exceeded. The values come from the rejecting node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub(crate) enum Limit {
     #[error(
-        "topic {topic} takes {max} messages a second, and that many were sent to it; try again in a moment"
+        "send rate limit exceeded for topic {topic} ({max} messages/s); retry with backoff"
     )]
     SendRate { topic: String, max: u32 },
-    #[error("{max} receives of consumer group {group} wait for messages of topic {topic} already")]
+    #[error("long-polling limit reached for consumer group {group} on topic {topic} ({max})")]
     WaitingReceives { group: String, topic: String, max: usize },
     #[error("this node is at its limit of {max} concurrent receives and pulls")]
     Polls { max: usize },
     #[error("this node is at its limit of {max} concurrent requests")]
     Requests { max: usize },
-    /// No one figure: what a client gets depends on what the others hold.
+    /// The request memory budget is exhausted. There is no fixed limit to report, because a
+    /// client's share depends on the usage of other clients.
     #[error(
-        "this node holds too many bytes of requests, or too many of this client or its address; try again in a moment"
+        "request memory limit reached for this node, this client or its source IP; retry with \
+         backoff"
     )]
     RequestBytes,
-    /// The same.
-    #[error("this node holds too many answers that were not read; try again in a moment")]
+    /// The response memory budget is exhausted. A client's share depends on the usage of other
+    /// clients.
+    #[error("memory limit for unread responses reached on this node; retry with backoff")]
     Answers,
     #[error(
-        "this node has no room for another client, or none for one at this address: it knows {count} clients, with \
-         {} MiB of data about them",
+        "client limit reached for this node or source IP ({count} clients, {} MiB of client data)",
         *bytes >> 20
     )]
     Clients { count: usize, bytes: usize },
     #[error(
-        "there are {topics} topics and {groups} consumer groups, and no more are created automatically: delete some, or \
-         create it with raftmq"
+        "auto-creation limit reached ({topics} topics, {groups} consumer groups); delete unused \
+         ones, or create the topic or group with raftmq"
     )]
     Topics { topics: usize, groups: usize },
     #[error(
-        "consumer groups have {} MiB of filters with more than {short_bytes} bytes, which is the limit: use a shorter filter, \
-         or delete consumer groups that are not used",
+        "memory limit of {} MiB reached for filters longer than {short_bytes} bytes; use a \
+         shorter filter or delete unused consumer groups"
         *max_bytes >> 20
     )]
     FilterBytes { max_bytes: usize, short_bytes: usize },
     #[error(
-        "all clients together may have {max} subscriptions to lite topics: unsubscribe from those that are not needed"
+        "lite subscription limit reached ({max} across all clients); unsubscribe from unused \
+         lite topics"
     )]
     LiteSubscriptions { max: usize },
 }
 
 impl Limit {
-    /// The label `cause` of `raftmq_requests_refused_total`.
+    /// Returns the `cause` label for `raftmq_requests_refused_total`.
     fn cause(&self) -> &'static str {
         match self {
             Self::SendRate { .. } => "send_rate",
@@ -175,70 +182,71 @@ impl Limit {
     }
 }
 
-/// What is wrong with a message.
+/// The reason why a message failed validation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub(crate) enum Fault {
-    #[error("a send needs at least one message")]
+    #[error("a send request must contain at least one message")]
     NoMessage,
-    #[error("the messages of a request have {0} keys; at most {KEYS_MAX} are allowed")]
+    #[error("the messages of the request have {0} keys in total; the limit is {KEYS_MAX}")]
     ManyKeys(usize),
     #[error("all messages of a request must have the same topic")]
     SeveralTopics,
     #[error("the message body must not be empty")]
     NoBody,
-    #[error("the message body has {0} bytes; at most {BODY_BYTES_MAX} are allowed")]
+    #[error("the message body is {0} bytes; the limit is {BODY_BYTES_MAX}")]
     LargeBody(usize),
     #[error("the property name {0} is reserved")]
     ReservedProperty(String),
-    #[error("a property must not hold control characters")]
+    #[error("a property must not contain control characters")]
     Property,
-    #[error("{0} bytes of properties; at most {PROPERTY_BYTES_MAX} are allowed")]
+    #[error("the message properties are {0} bytes; the limit is {PROPERTY_BYTES_MAX}")]
     LargeProperties(usize),
     #[error("a message tag {0}")]
     Tag(Flaw),
-    #[error("a message key must not be blank or hold control characters")]
+    #[error("a message key must not be blank or contain control characters")]
     Key,
     #[error(
-        "topic {topic} keeps the newest message of each key: give each message one key, not {count}"
+        "topic {topic} is compacted, so each message must have exactly one key, not {count}"
     )]
     KeyCount { topic: String, count: usize },
-    #[error("the message id must not be blank or hold control characters")]
+    #[error("the message id must not be blank or contain control characters")]
     NoId,
-    #[error("the message id has {0} bytes; at most {MESSAGE_ID_BYTES_MAX} are allowed")]
+    #[error("the message id is {0} bytes long; the limit is {MESSAGE_ID_BYTES_MAX}")]
     LongId(usize),
     #[error("a message group {0}")]
     MessageGroup(Flaw),
-    #[error("the name of a lite topic {0}")]
+    #[error("a lite topic name {0}")]
     LiteTopic(Flaw),
     #[error("a priority must not be negative")]
     Priority,
-    #[error("a recovery duration of {seconds} s; at most {seconds_max} s are allowed")]
+    #[error("the transaction recovery duration is {seconds} s; the limit is {seconds_max} s")]
     RecoveryDuration { seconds: u64, seconds_max: u64 },
-    #[error("the creation time is after the year 9999: were milliseconds given as seconds?")]
+    #[error("the creation time is after the year 9999; check for milliseconds given as seconds")]
     CreationTime,
-    #[error("the delivery time is more than {0} s ahead")]
+    #[error("the delivery time is more than {0} s in the future")]
     DeliveryTime(u64),
     #[error("a message cannot have both {0} and {1}")]
     Conflict(String, String),
-    #[error("consumers could not decompress the message body: {0}")]
+    #[error("failed to decompress the message body: {0}")]
     Compression(String),
 }
 
-/// What is wrong with a short text.
+/// The reason why a label, such as a tag or a message group, is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub(crate) enum Flaw {
     #[error("must not be blank")]
     Blank,
-    #[error("must not hold control characters")]
+    #[error("must not contain control characters")]
     Control,
-    #[error("must not hold a |")]
+    #[error("must not contain '|'")]
     Bar,
 }
 
-/// Checks a text that messages are ordered, placed or found by.
+/// Validates a label that is used to order, route or look up messages.
 ///
 /// # Errors
-/// It is blank or holds control characters.
+/// Returns [`Flaw::Blank`] if `text` is blank, or [`Flaw::Control`] if it contains control
+/// characters.
 pub(crate) fn check_label(text: &str) -> Result<(), Flaw> {
     if text.trim().is_empty() {
         Err(Flaw::Blank)
@@ -262,7 +270,7 @@ impl Refusal {
         Self::GroupName(error.to_string())
     }
 
-    /// Whether a node that lacks the latest changes might refuse a valid request for this reason.
+    /// Returns whether a node with stale state could return this error for a valid request.
     pub(crate) fn depends_on_state(&self) -> bool {
         matches!(
             self,
@@ -274,25 +282,25 @@ impl Refusal {
         )
     }
 
-    /// A limit is reached, which is counted.
+    /// Creates an error for an exceeded limit and increments `raftmq_requests_refused_total`.
     pub(crate) fn over_limit(limit: Limit) -> Self {
         metrics::counter!("raftmq_requests_refused_total", "cause" => limit.cause()).increment(1);
         Self::OverLimit(limit)
     }
 }
 
-/// Milliseconds since 1970 as RFC 3339, in UTC.
+/// Formats a Unix time in milliseconds as an RFC 3339 timestamp in UTC.
 fn time(ms: u64) -> String {
     prost_types::Timestamp::from(SystemTime::UNIX_EPOCH + Duration::from_millis(ms)).to_string()
 }
 
-/// Why a call was not carried out here: refused for good, or to be tried again at the leader.
+/// The error of a request handler: either a final rejection or a signal to retry on the leader.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum Failure {
-    /// The answer is no.
+    /// The request is rejected, and the error is returned to the client.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// This node does not lead, or the outcome is not known.
+    /// This node is not the leader, or the outcome of the proposal is unknown.
     #[error(transparent)]
     Elsewhere(ProposeError),
 }
@@ -338,7 +346,7 @@ mod tests {
         let bytes = rmp_serde::to_vec_named(&refusal).unwrap();
         assert_eq!(rmp_serde::from_slice::<Refusal>(&bytes).unwrap(), refusal);
         let text = refusal.to_string();
-        assert!(text.ends_with("it knows 7 clients, with 3 MiB of data about them"), "{text}");
+        assert!(text.ends_with("(7 clients, 3 MiB of client data)"), "{text}");
     }
 
     #[test]

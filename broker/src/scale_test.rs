@@ -1,4 +1,5 @@
-//! However large the state is, no reader or writer holds its lock for long: see `state::shared`.
+//! Checks that no reader or writer holds the state lock for long, however large the state is. See
+//! `state::shared`.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -22,9 +23,9 @@ use crate::state::CommandReply;
 use crate::state::LONG_READS;
 use crate::state::command::Command;
 
-/// Lite topics of one client, and messages that another one holds.
+/// The number of lite subscriptions of one client, and of messages in flight to another client.
 const MANY: u32 = 100_000;
-/// How many of them one command adds.
+/// The number of subscriptions or deliveries added per command.
 const PART: u32 = 1000;
 
 async fn propose(node: &Node, command: Command) {
@@ -46,7 +47,7 @@ async fn nobody_holds_the_state_lock_for_long() {
     create_topic(&node, "t", MessageType::Normal).await;
     create_topic(&node, "lite", MessageType::Lite).await;
     let (name, lite_subscriptions_max) = ("g".to_owned(), MANY);
-    // With one attempt a slow machine would have dead letters before the checks below.
+    // With a single attempt, a slow machine would dead-letter messages before the assertions run.
     let max_attempts = 16;
     let consumers =
         wire::CreateGroup { name, max_attempts, lite_subscriptions_max, ..Default::default() };
@@ -61,7 +62,7 @@ async fn nobody_holds_the_state_lock_for_long() {
         };
         propose(&node, Command::SubscribeLite(subscribe)).await;
     }
-    // Not to be renewed, since the client is gone, and not abandoned yet.
+    // The deliveries are not renewed because their client is gone, but they have not expired yet.
     let visible_at_ms = clock::now_ms() + 9_000;
     for begin in (0..MANY).step_by(PART as usize) {
         hand_out(&node, u64::from(begin)..u64::from(begin + PART), "gone", visible_at_ms).await;

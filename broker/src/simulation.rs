@@ -1,9 +1,8 @@
-//! A node of a simulated group: everything of a broker but its real sockets.
+//! A broker node for the deterministic simulation.
 //!
-//! The same parts as in [`crate::Broker`], put together by the same function, over
-//! simulated disks and links. Clients call the messaging service directly.
-//!
-//! Not here: most admin requests, TLS, metrics, name servers.
+//! The node is assembled by the same function as [`crate::Broker`], but runs on simulated disks and
+//! network links. Clients call the messaging service directly. Most admin requests, TLS, metrics
+//! and name servers are not simulated.
 
 use std::convert::Infallible;
 use std::ops::Range;
@@ -45,25 +44,25 @@ use crate::service::Service;
 use crate::state;
 use crate::state::command::Command;
 
-/// A running node. Lives in the process that started it.
+/// A running simulated node. It belongs to the simulated process that started it.
 pub struct SimulatedBroker {
     node: Node,
     service: MessagingService,
     raft: RaftGroup,
 }
 
-/// An answer that comes in parts.
+/// A server-streaming gRPC response.
 type Parts<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// The messaging service of a node, called without a connection.
+/// A client that calls the messaging service of a node directly, without a connection.
 #[derive(Clone)]
 pub struct Client(MessagingService);
 
 impl Client {
-    /// See the client API.
+    /// Calls the `SendMessage` RPC.
     ///
     /// # Errors
-    /// None so far: refusals are answers.
+    /// Currently never fails: a rejected request is reported in the status field of the response.
     pub async fn send_message(
         &self,
         request: Request<v2::SendMessageRequest>,
@@ -71,7 +70,7 @@ impl Client {
         Messaging::send_message(&self.0, request).await
     }
 
-    /// See the client API.
+    /// Calls the `ReceiveMessage` RPC.
     ///
     /// # Errors
     /// See [`Self::send_message`].
@@ -82,7 +81,7 @@ impl Client {
         Messaging::receive_message(&self.0, request).await
     }
 
-    /// See the client API.
+    /// Calls the `AckMessage` RPC.
     ///
     /// # Errors
     /// See [`Self::send_message`].
@@ -93,7 +92,7 @@ impl Client {
         Messaging::ack_message(&self.0, request).await
     }
 
-    /// See the client API.
+    /// Calls the `EndTransaction` RPC.
     ///
     /// # Errors
     /// See [`Self::send_message`].
@@ -104,7 +103,7 @@ impl Client {
         Messaging::end_transaction(&self.0, request).await
     }
 
-    /// See the client API. The client says one thing, and keeps its stream open.
+    /// Calls the `Telemetry` RPC with a single command and keeps the request stream open.
     ///
     /// # Errors
     /// See [`Self::send_message`].
@@ -113,7 +112,7 @@ impl Client {
         request: Request<v2::TelemetryCommand>,
     ) -> Result<Response<Parts<v2::TelemetryCommand>>, Status> {
         let request = request.map(|command| {
-            // Not compressed, and its length.
+            // A gRPC frame starts with the compression flag (0) and the message length.
             let mut frame = vec![0];
             frame.extend_from_slice(&(command.encoded_len() as u32).to_be_bytes());
             frame.extend_from_slice(&command.encode_to_vec());
@@ -126,26 +125,26 @@ impl Client {
     }
 }
 
-/// A message as a node holds it.
+/// A message as stored on a node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Stored {
-    /// The topic.
+    /// The topic name.
     pub topic: String,
-    /// The queue.
+    /// The queue ID within the topic.
     pub queue_id: u32,
-    /// Its place there.
+    /// The offset within the queue.
     pub offset: u64,
-    /// The producer's id.
+    /// The message ID that the producer assigned.
     pub message_id: String,
-    /// Its body; why it cannot be read, where it cannot.
+    /// The message body, or the error that occurred while reading it.
     pub body: Result<Vec<u8>, String>,
 }
 
 impl SimulatedBroker {
-    /// Starts the node; `machine` may watch what is applied.
+    /// Starts the node. `machine` can wrap the state machine to observe the applied entries.
     ///
     /// # Errors
-    /// As for [`crate::Broker::start`].
+    /// Returns a [`StartError`] if the Raft group fails to start or the peer port cannot be bound.
     pub async fn start(
         config: Config,
         on_fatal: FatalHandler,
@@ -167,36 +166,37 @@ impl SimulatedBroker {
         Ok(Self { node, service, raft })
     }
 
-    /// What clients call, each call in the process of this node.
+    /// Returns a client whose requests run in the simulated process of this node.
     pub fn client(&self) -> Client {
         Client(self.service.clone())
     }
 
-    /// The node's part in its group.
+    /// Returns the Raft handle of this node.
     pub fn raft(&self) -> RaftHandle {
         self.raft.handle()
     }
 
-    /// The term in which it leads and serves, if it does.
+    /// Returns the current term if this node is the leader and ready to serve.
     pub fn leading_term(&self) -> Option<u64> {
         self.node.leading_term()
     }
 
-    /// Creates a topic, if this node leads.
+    /// Creates a topic. Succeeds only on the leader.
     pub async fn create_topic(&self, topic: wire::CreateTopic) -> Outcome {
         self.node.proposer.propose(&Command::CreateTopic(topic)).await
     }
 
-    /// Accepts the loss of these log entries, as `raftmq cluster accept-loss` does.
+    /// Accepts the loss of the given log entries, as `raftmq cluster accept-loss` does.
     ///
     /// # Errors
-    /// This node does not lead, or does not list them as unavailable.
+    /// Fails if this node is not the leader or does not list the entries as unavailable.
     pub async fn accept_loss(&self, entries: Range<u64>) -> Result<(), Status> {
         let ranges = vec![wire::IndexRange { first_index: entries.start, next_index: entries.end }];
         losses::accept(&self.node, wire::AcceptLossRequest { ranges }).await.map(drop)
     }
 
-    /// Makes a consumer group, if this node leads. With `fifo` it gets the messages of a message group in order.
+    /// Creates a consumer group. Succeeds only on the leader. With `fifo`, the messages of each
+    /// message group are delivered in order.
     pub async fn create_group(&self, name: &str, max_attempts: u32, fifo: bool) -> Outcome {
         let command = Command::CreateGroup(wire::CreateGroup {
             name: name.to_owned(),
@@ -207,17 +207,17 @@ impl SimulatedBroker {
         self.node.proposer.propose(&command).await
     }
 
-    /// Retention has deleted everything before this log index.
+    /// Returns the log index before which retention has deleted all messages.
     pub fn trimmed_before(&self) -> u64 {
         self.node.state.read().trimmed_before
     }
 
-    /// Whether something is still to happen at its time, such as the delivery of a delayed message.
+    /// Returns whether any timer is pending, such as the delivery of a delayed message.
     pub fn has_timers(&self) -> bool {
         self.node.state.read().next_due_ms != u64::MAX
     }
 
-    /// Every message that can be read here.
+    /// Returns all messages in the queues of this node.
     pub fn contents(&self) -> Vec<Stored> {
         let topics: Vec<_> = self.node.state.read().topics.values().cloned().collect();
         let store = self.node.raft.store();

@@ -1,6 +1,7 @@
-//! Nodes that know each other by certificates. All tests here share one process, and so one certificate.
+//! Tests of mutual TLS between nodes. The certificate is process-wide, so all tests in this binary
+//! share it.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where it fails")]
+#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 #![allow(missing_docs)]
 
 mod cluster;
@@ -26,13 +27,13 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tonic::transport::Endpoint;
 
-/// What a classic client is answered.
+/// Sends a remoting request, asserts that it succeeds, and returns the response body.
 async fn ask(client: &mut (impl AsyncRead + AsyncWrite + Unpin), code: i32, body: Value) -> String {
     let request = Frame::request(code).with_body(body.to_string());
     client.write_all(&request.encode()).await.unwrap();
     loop {
         let next = read_frame(client, |_| true).await.unwrap().unwrap();
-        // Others are notices.
+        // Skip notifications from the broker.
         if next.is_response() {
             assert_eq!(next.code, codes::SUCCESS, "{}", next.remark);
             return String::from_utf8(next.body.to_vec()).unwrap();
@@ -51,7 +52,7 @@ async fn nodes_with_certificates_are_a_group_and_strangers_stay_outside() {
     std::fs::write(path("tls.key"), node.key).unwrap();
     let (certificate, key, ca) = (path("tls.crt"), path("tls.key"), Some(path("ca.crt")));
     let tls = Tls::Files { certificate, key, ca };
-    // Another group, which is asked for routes as name servers are.
+    // A second broker group, which acts as the name server of the first.
     let other = Cluster::start_with(1, |config| {
         config.broker_group = "broker-b".to_owned();
         (config.tls, config.plaintext) = (tls.clone(), Some(Plaintext::Nobody));
@@ -72,14 +73,14 @@ async fn nodes_with_certificates_are_a_group_and_strangers_stay_outside() {
         let group = wire::CreateGroupRequest { name: "g".into(), ..Default::default() };
         node.create_group(group).await.unwrap();
     }
-    // Clients need no certificate, at whatever node: two of these pass it on to the third.
+    // Clients need no certificate at any node. The two followers forward their sends to the leader.
     for number in 0..3 {
         let message = message("t", &number.to_string(), "x");
         let sent = cluster::send(&mut cluster.client(number).await, vec![message]).await;
         assert_eq!(code(&sent.status), Code::Ok);
     }
 
-    // A classic consumer that is handed messages gets those of all groups.
+    // A remoting pop consumer is assigned the broker names of both broker groups.
     let mut client = TcpStream::connect(cluster.address(0)).await.unwrap();
     let consumer = json!({ "clientID": "c", "consumerDataSet": [{ "groupName": "g" }] });
     ask(&mut client, codes::HEART_BEAT, consumer).await;
@@ -87,11 +88,11 @@ async fn nodes_with_certificates_are_a_group_and_strangers_stay_outside() {
     let assigned = ask(&mut client, codes::QUERY_ASSIGNMENT, assign).await;
     assert!(["broker-a.0", "broker-b.2"].iter().all(|it| assigned.contains(it)), "{assigned}");
 
-    // Commands that speak this protocol use TLS, too.
+    // CLI commands that use the remoting protocol also connect over TLS.
     let mut command = raftmq_listener::stream(other.address(0).to_owned()).await.unwrap();
     ask(&mut command, codes::HEART_BEAT, json!({ "clientID": "c" })).await;
 
-    // Where nobody may do without TLS, only metrics and probes do.
+    // With plaintext disabled, only metrics and probes are served without TLS.
     for (path, status) in [("/", 403), ("/v1/session", 403), ("/livez", 200), ("/metrics", 200)] {
         let answer = other.http_get(0, path).await;
         assert!(answer.starts_with(&format!("HTTP/1.0 {status}")), "{path}: {answer}");

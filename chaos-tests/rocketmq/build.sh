@@ -1,6 +1,6 @@
 #!/bin/sh
-# Fetches the servers of Apache RocketMQ into $SERVERS_OUT/lib (default: target beside this script).
-# Does nothing when they are there and pom.xml is not newer.
+# Downloads the Apache RocketMQ servers into $SERVERS_OUT/lib. SERVERS_OUT defaults to `target` in
+# this script's directory. Does nothing if the download is newer than pom.xml.
 set -eu
 
 here=$(cd "$(dirname "$0")" && pwd)

@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- Fetches the servers of Apache RocketMQ, as they were released, for `chaos compare`. -->
+<!-- Downloads the unmodified Apache RocketMQ servers for `chaos compare`. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
 
@@ -7,16 +7,16 @@
   <artifactId>rocketmq-servers</artifactId>
   <version>1</version>
   <packaging>pom</packaging>
-  <name>The servers of Apache RocketMQ</name>
+  <name>Apache RocketMQ servers</name>
 
   <properties>
     <rocketmq.version>5.5.0</rocketmq.version>
-    <!-- build.sh sets it. -->
+    <!-- Overridden by build.sh. -->
     <servers.out>${project.basedir}/target</servers.out>
   </properties>
 
   <dependencies>
-    <!-- The broker and the controller come along. -->
+    <!-- The proxy pulls in the broker and the controller as dependencies. -->
     <dependency>
       <groupId>org.apache.rocketmq</groupId>
       <artifactId>rocketmq-proxy</artifactId>

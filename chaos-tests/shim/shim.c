@@ -1,16 +1,19 @@
 /*
- * Makes disks and clocks fail for one process, from outside, while it runs (LD_PRELOAD).
+ * An LD_PRELOAD library that injects disk and clock faults into a running process.
  *
- * RAFTMQ_SHIM_CONTROL names a file that is mapped shared: the harness writes settings into it, this
- * library counts in it what it did. Layout and meaning stand in src/disk/shim.rs; both sides change
- * together, and MAGIC with them.
+ * RAFTMQ_SHIM_CONTROL names a control file that is mapped as shared memory. The harness writes
+ * fault settings to it, and this library writes counters of the injected faults. The layout is
+ * documented in src/disk/shim.rs. Change both sides together, and change MAGIC when you do.
  *
- * Invariants: without the variable nothing is changed; with it, a file that cannot be mapped ends
- * the process, because a fault that is silently absent proves nothing. A call that is not made to
- * fail leaves errno as the real call sets it. Faked monotonic time never goes back.
+ * Invariants:
+ * - Without the variable, the library injects nothing.
+ * - If the control file cannot be mapped, the process exits, so that no test passes without its
+ *   fault.
+ * - A call without an injected failure leaves errno as the real function sets it.
+ * - Faked monotonic time never goes backwards.
  *
- * Not here: calls that bypass the C library (static binaries, io_uring, rdtsc), stdio (fwrite),
- * mmap, and copy_file_range.
+ * Not intercepted: calls that bypass the C library (static binaries, io_uring, rdtsc), stdio
+ * (fwrite), mmap, and copy_file_range.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -52,7 +55,7 @@ struct counters {
 };
 
 struct control {
-    uint64_t magic, sequence; /* sequence is odd while settings are being written */
+    uint64_t magic, sequence; /* A seqlock: sequence is odd while the harness writes settings. */
     struct clocks clocks;
     struct disk disk;
     _Alignas(4096) struct counters counters;
@@ -60,7 +63,7 @@ struct control {
 
 static struct control *control;
 
-/* The function this library stands in front of. */
+/* Resolves and caches the real function that this library overrides. */
 #define REAL(name) ({ \
     static void *known; \
     void *found = __atomic_load_n(&known, __ATOMIC_RELAXED); \
@@ -70,7 +73,7 @@ static struct control *control;
     } \
     (__typeof__(&name))found; })
 
-/* The same, where dlsym may find the ancestor of a function that glibc has twice. */
+/* Like REAL, for versioned glibc symbols, where dlsym may return the obsolete version. */
 #define REAL_VERSION(name, version) ({ \
     static void *known; \
     void *found = __atomic_load_n(&known, __ATOMIC_RELAXED); \
@@ -99,7 +102,7 @@ __attribute__((constructor)) static void attach(void) {
     control = mapped;
 }
 
-/* Copies settings while nobody changes them. Gives up on a writer that died halfway. */
+/* Copies settings under the seqlock. Retries are bounded, in case the writer died mid-update. */
 static void settings(void *to, const void *from, size_t bytes) {
     for (int tries = 0; tries < TORN_READS_MAX; tries++) {
         uint64_t before = __atomic_load_n(&control->sequence, __ATOMIC_ACQUIRE);
@@ -115,7 +118,7 @@ static void pause_ms(uint64_t ms) {
     REAL(nanosleep)(&time, NULL);
 }
 
-/* In slices, so that a reset of the setting ends a long delay. */
+/* Sleeps in short slices, so that clearing the setting interrupts a long delay. */
 static void delay(uint64_t ms, const uint64_t *setting) {
     for (uint64_t waited = 0; waited < ms && peek(setting); waited += SLICE_MS)
         pause_ms(ms - waited < SLICE_MS ? ms - waited : SLICE_MS);
@@ -123,7 +126,7 @@ static void delay(uint64_t ms, const uint64_t *setting) {
 
 /* ---- disks ---- */
 
-/* Whether the open file lies at or below the path of the settings. Sockets and pipes never do. */
+/* Returns whether the file is at or below the configured path. Sockets and pipes never are. */
 static bool below(int fd, const struct disk *disk) {
     char link[32], path[PATH_MAX];
     snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
@@ -134,7 +137,7 @@ static bool below(int fd, const struct disk *disk) {
         && ((size_t)length == prefix || path[prefix] == '/');
 }
 
-/* Copies the settings; whether they are about this file. */
+/* Copies the disk settings, and returns whether they apply to this file. */
 static bool concerns(int fd, struct disk *disk) {
     int saved = errno;
     memset(disk, 0, sizeof *disk);
@@ -144,7 +147,7 @@ static bool concerns(int fd, struct disk *disk) {
     return hit;
 }
 
-/* 0, or the error with which the sync has to fail. */
+/* Injects sync delays and hangs. Returns the errno with which the sync must fail, or 0. */
 static int before_sync(int fd) {
     struct disk disk;
     if (!control || !concerns(fd, &disk)) return 0;
@@ -219,7 +222,7 @@ static int64_t real_ns(clockid_t clock) {
     return as_ns(&time);
 }
 
-/* Whether any clock is faked; then also how. */
+/* Copies the clock settings, and returns whether any clock is faked. */
 static bool faked(struct clocks *clocks) {
     memset(clocks, 0, sizeof *clocks);
     if (!control) return false;
@@ -240,7 +243,7 @@ static int64_t drifted(const struct clocks *clocks, int64_t now_ns) {
     return (__int128)(now_ns - clocks->anchor_ns) * clocks->drift_ppm / MILLION;
 }
 
-/* What a faked clock shows; `*ns` is what the real one showed. */
+/* Converts `*ns` from a real reading of `clock` to the faked reading. */
 static void fake(const struct clocks *clocks, clockid_t clock, int64_t *ns) {
     if (is_realtime(clock)) {
         *ns += clocks->realtime_offset_ns + drifted(clocks, real_ns(CLOCK_MONOTONIC));
@@ -251,7 +254,7 @@ static void fake(const struct clocks *clocks, clockid_t clock, int64_t *ns) {
     }
     count(&control->counters.clock_reads);
     if (clock != CLOCK_MONOTONIC) return;
-    /* New settings take effect a moment after their anchor was read. */
+    /* New settings apply slightly after their anchor was read. Clamp so time never goes back. */
     static int64_t latest_ns;
     int64_t latest = __atomic_load_n(&latest_ns, __ATOMIC_RELAXED);
     while (latest < *ns
@@ -288,9 +291,9 @@ time_t time(time_t *to) {
     return now.tv_sec;
 }
 
-/* Waits: a clock that runs fast or slow also ends waits early or late. */
+/* ---- timed waits: a fast or slow clock also makes timeouts expire early or late ---- */
 
-/* A span of faked monotonic time in real time, rounded up: no timer may fire early. */
+/* Converts a faked monotonic duration to real time, rounding up so that no timer fires early. */
 static int64_t real_span(const struct clocks *clocks, int64_t span) {
     if (!clocks->drift_monotonic || !clocks->drift_ppm || span <= 0) return span;
     int64_t rate = MILLION + clocks->drift_ppm;
@@ -301,7 +304,7 @@ static struct timespec real_relative(const struct clocks *clocks, const struct t
     return as_timespec(real_span(clocks, as_ns(time)));
 }
 
-/* The moment at which the real clock has to stand for the faked one to stand at `time`. */
+/* Converts a deadline on the faked clock to a deadline on the real clock. */
 static struct timespec real_deadline(
     const struct clocks *clocks, clockid_t clock, const struct timespec *time) {
     int64_t now_ns = real_ns(clock), faked_ns = now_ns;
@@ -357,7 +360,7 @@ int pthread_cond_clockwait(
     return REAL(pthread_cond_clockwait)(cond, mutex, clock, &real);
 }
 
-/* Rust's standard library waits with futexes, through syscall(). Six words cover every call. */
+/* Rust's standard library waits on futexes through syscall(), which has at most six arguments. */
 typedef long system_call(long, long, long, long, long, long, long);
 system_call shim_syscall __asm__("syscall");
 

@@ -1,13 +1,13 @@
 /*
- * Cuts the power of mounted file systems, of all at the same moment:
+ * Simulates a simultaneous power cut on mounted file systems:
  *
  *     volume <mount point>...
  *
- * That is the shutdown ioctl without a flush: not even the journal is written. Ends with 1 if any of
- * them refused, and with 2 before anything was done.
+ * It issues the shutdown ioctl without flushing, so not even the journal is written. The exit code
+ * is 1 if any ioctl fails, and 2 if the program fails before it issues any ioctl.
  *
- * Invariant: only file systems on loop devices are touched. A path at which nothing is mounted any
- * more belongs to the file system of the machine, which must survive.
+ * Only file systems on loop devices are shut down. A path that is no longer a mount point belongs
+ * to the host's file system, which must not be affected.
  */
 #include <errno.h>
 #include <fcntl.h>
@@ -47,7 +47,7 @@ int main(int argc, char **argv) {
     pthread_t threads[PATHS_MAX];
     struct stat stat;
     int n = argc - 1, result = 0;
-    if (n < 1 || n > PATHS_MAX) return refuse("volume", "1 to 64 mount points");
+    if (n < 1 || n > PATHS_MAX) return refuse("volume", "expected 1 to 64 mount points");
     pthread_barrier_init(&together, NULL, n);
     for (int i = 0; i < n; i++) {
         targets[i].path = argv[i + 1];
@@ -55,11 +55,11 @@ int main(int argc, char **argv) {
         if (targets[i].fd < 0 || fstat(targets[i].fd, &stat) != 0)
             return refuse(targets[i].path, strerror(errno));
         if (major(stat.st_dev) != LOOP_MAJOR)
-            return refuse(targets[i].path, "not on a loop device, left alone");
+            return refuse(targets[i].path, "not on a loop device; refusing to shut it down");
     }
     for (int i = 0; i < n; i++)
         if (pthread_create(&threads[i], NULL, act, &targets[i]) != 0)
-            return refuse(targets[i].path, "no thread");
+            return refuse(targets[i].path, "failed to create a thread");
     for (int i = 0; i < n; i++) {
         pthread_join(threads[i], NULL);
         if (targets[i].error == 0) continue;

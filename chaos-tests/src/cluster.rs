@@ -1,9 +1,11 @@
-//! A cluster of real processes: name servers, and one broker group.
+//! Manages a cluster of real processes: one or more name servers and one broker group.
 //!
-//! Logs lie in the directory of the run. Clients use any name server as endpoint; its port and the
-//! brokers' accept plaintext and TLS (self-signed).
+//! Server logs are written to the directory of the run. Clients can use any name server as their
+//! endpoint. The client ports of name servers and brokers accept both plaintext and TLS with a
+//! self-signed certificate.
 //!
-//! Not here: when to break what, which is the test's; what clients see, which is the driver's.
+//! This module provides only the controls. Tests decide when to inject faults, and the client
+//! drivers observe the effects.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -24,30 +26,33 @@ use crate::place::ServerSite;
 use crate::process::Process;
 use crate::{Unmet, must, until};
 
-/// For anything a healthy cluster does in a second or two, on a machine with other work.
+/// The timeout for operations that take a healthy cluster a second or two, with a margin for a busy
+/// machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 const REQUEST_LIMIT: Duration = Duration::from_secs(10);
 const STOP_LIMIT: Duration = Duration::from_secs(30);
 const PEEK_COUNT: u32 = 100;
 
-/// Servers inherit this variable, which keeps the group at a lower feature level.
+/// The environment variable that pins the broker group to a lower feature level. Servers inherit
+/// it.
 pub(crate) const PINNED_LEVEL: &str = "RAFTMQ_FEATURE_LEVEL";
 
-/// Ports of each server. Not the defaults: a program that listens on all addresses of the machine may have those.
+// All servers use these ports. They differ from the defaults, which another program may have bound
+// on all addresses of the machine.
 const CLIENT_PORT: u16 = 28_081;
 const PEER_PORT: u16 = 28_082;
 const ADMIN_PORT: u16 = 28_083;
 const HTTP_PORT: u16 = 28_084;
-/// Of classic clients: two below it and six above are theirs, too.
+/// The first remoting port. The broker also uses the range from two ports below it to six above.
 const REMOTING_PORT: u16 = 28_911;
 
-/// How many processes of which kind.
+/// The number of servers of each kind in a cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct Size {
-    /// Name servers, one or more.
+    /// The number of name servers, at least 1.
     pub name_servers: usize,
-    /// Members of the one broker group.
+    /// The number of members of the broker group.
     pub brokers: usize,
 }
 
@@ -57,32 +62,33 @@ impl Default for Size {
     }
 }
 
-/// One message that lies in a queue.
+/// A message that was read from a queue.
 #[derive(Clone, Debug)]
 pub struct Stored {
-    /// Id of the message.
+    /// The message ID.
     pub id: String,
-    /// The body.
+    /// The message body.
     pub value: String,
 }
 
-/// The processes; brokers are numbered from 0, their node id is one more.
+/// A running cluster. Brokers are indexed from 0, and a broker's node ID is its index plus 1.
 pub struct Cluster {
     name_servers: Vec<Node>,
     brokers: Vec<Node>,
 }
 
-/// One server: how to start it, and its process while it runs. Ports are those that others connect to.
+/// The launch configuration of one server, and its process while it runs. The port fields hold the
+/// ports that other hosts connect to.
 struct Node {
     name: String,
     args: Vec<String>,
     directory: PathBuf,
     place: ServerSite,
     client_port: u16,
-    /// 0: not a broker.
+    /// The peer port, or 0 for a name server.
     peer_port: u16,
     admin_port: u16,
-    /// What it runs, if not [`paths::binary`].
+    /// The binary to run instead of [`paths::binary`].
     binary: Option<PathBuf>,
     /// The feature level that replaces the inherited value of [`PINNED_LEVEL`].
     feature_level: Option<u32>,
@@ -90,15 +96,16 @@ struct Node {
 }
 
 impl Cluster {
-    /// Starts a cluster on loopback, with everything in `directory`, and waits until every process
-    /// is ready.
+    /// Starts a cluster on loopback addresses, with data and logs in `directory`, and waits until
+    /// every server is ready.
     pub async fn start(directory: &Path, size: Size) -> anyhow::Result<Self> {
         Self::start_at(directory, size, &[], |name| ServerSite::loopback(directory, name)).await
     }
 
-    /// Starts a cluster whose servers are where `place` says for each name (`namesrv-1`, `broker-1`,
-    /// …), with logs in `directory`, and waits until every process is ready. `broker_options` are
-    /// added to the command line of each broker.
+    /// Starts a cluster with logs in `directory`, and waits until every server is ready.
+    ///
+    /// `place` returns the site for each server name, such as `namesrv-1` or `broker-1`.
+    /// `broker_options` are appended to the command line of each broker.
     pub async fn start_at(
         directory: &Path,
         size: Size,
@@ -125,105 +132,107 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// What clients are given: the first name server.
+    /// Returns the endpoint for clients, which is the address of the first name server.
     pub fn endpoint(&self) -> String {
         self.name_servers[0].client_address()
     }
 
-    /// `host:port` of every name server.
+    /// Returns the `host:port` of every name server.
     pub fn endpoints(&self) -> Vec<String> {
         self.name_servers.iter().map(Node::client_address).collect()
     }
 
-    /// `host:port` of every broker's admin service, by broker.
+    /// Returns the `host:port` of each broker's admin service, in broker order.
     pub fn admin_addresses(&self) -> Vec<String> {
         self.brokers.iter().map(|node| node.address(node.admin_port)).collect()
     }
 
-    /// `host:port` of every broker's peer service, by broker.
+    /// Returns the `host:port` of each broker's peer service, in broker order.
     pub fn peer_addresses(&self) -> Vec<String> {
         self.brokers.iter().map(|node| node.address(node.peer_port)).collect()
     }
 
-    /// `host:port` where clients reach each broker, by broker.
+    /// Returns the `host:port` of each broker's client port, in broker order.
     pub fn client_addresses(&self) -> Vec<String> {
         self.brokers.iter().map(Node::client_address).collect()
     }
 
-    /// `host:port` of every server's metrics and probes.
+    /// Returns the `host:port` of every server's metrics and health endpoints, name servers first.
     pub fn http_addresses(&self) -> Vec<String> {
         let all = self.name_servers.iter().chain(&self.brokers);
         all.map(|node| node.address(HTTP_PORT)).collect()
     }
 
-    /// Where a broker shows its metrics.
+    /// Returns the `host:port` of a broker's metrics and health endpoints.
     pub fn http_address(&self, broker: usize) -> String {
         self.brokers[broker].address(HTTP_PORT)
     }
 
-    /// Process ids of all servers that are up.
+    /// Returns the process IDs of all running servers.
     pub fn pids(&self) -> Vec<u32> {
         let all = self.name_servers.iter().chain(&self.brokers);
         all.filter_map(|node| node.process.as_ref().map(Process::pid)).collect()
     }
 
-    /// Name of a broker: of its process, its logs and its host.
+    /// Returns a broker's name, which identifies its process, log files and host.
     pub fn name(&self, broker: usize) -> &str {
         &self.brokers[broker].name
     }
 
-    /// Names of all brokers, by broker.
+    /// Returns the names of all brokers, in broker order.
     pub fn names(&self) -> Vec<String> {
         self.brokers.iter().map(|node| node.name.clone()).collect()
     }
 
-    /// Where a broker's data lie.
+    /// Returns a broker's data directory.
     pub fn data_directory(&self, broker: usize) -> &Path {
         &self.brokers[broker].place.data_directory
     }
 
-    /// Whether a broker's process runs, or is stopped by a signal, as far as is known.
+    /// Returns whether a broker was started and is not known to have exited. A paused broker counts
+    /// as up.
     pub fn is_up(&self, broker: usize) -> bool {
         self.brokers[broker].process.is_some()
     }
 
-    /// Process id of a broker that is up.
+    /// Returns a broker's process ID, or `None` if it is down.
     pub fn pid(&self, broker: usize) -> Option<u32> {
         self.brokers[broker].process.as_ref().map(Process::pid)
     }
 
-    /// How many name servers there are, running or not.
+    /// Returns the number of name servers, including any that are down.
     pub fn name_server_count(&self) -> usize {
         self.name_servers.len()
     }
 
-    /// `kill -9` of one name server.
+    /// Kills a name server with SIGKILL.
     pub fn kill_name_server(&mut self, number: usize) -> anyhow::Result<()> {
-        self.name_servers[number].process.take().context("it is down already")?.kill()
+        self.name_servers[number].process.take().context("the name server is already down")?.kill()
     }
 
     /// Sends a signal to a name server's process.
     pub fn signal_name_server(&self, number: usize, signal: &str) -> anyhow::Result<()> {
-        self.name_servers[number].process.as_ref().context("it is down")?.signal(signal)
+        self.name_servers[number].process.as_ref().context("the name server is down")?.signal(signal)
     }
 
-    /// Whether a name server's process was started and not killed.
+    /// Returns whether a name server was started and has not been killed.
     pub fn is_name_server_up(&self, number: usize) -> bool {
         self.name_servers[number].process.is_some()
     }
 
-    /// Everything a broker's processes have logged.
+    /// Returns a broker's complete log, across restarts.
     pub fn log_of(&self, broker: usize) -> anyhow::Result<String> {
         let node = &self.brokers[broker];
         Ok(std::fs::read_to_string(node.directory.join(format!("{}.err", node.name)))?)
     }
 
-    /// Starts a name server that is down. Does not wait.
+    /// Starts a name server that is down, without waiting for it to be ready.
     pub fn restart_name_server(&mut self, number: usize) -> anyhow::Result<()> {
         self.name_servers[number].start()
     }
 
-    /// Forgets a broker's process that has exited on its own, and returns how. `None`: it runs.
+    /// Returns the exit status of a broker that has exited, and marks the broker as down. Returns
+    /// `None` if it is still running or already marked as down.
     pub fn ended(&mut self, broker: usize) -> anyhow::Result<Option<std::process::ExitStatus>> {
         let Some(process) = &mut self.brokers[broker].process else { return Ok(None) };
         let status = process.exit_status()?;
@@ -233,7 +242,8 @@ impl Cluster {
         Ok(status)
     }
 
-    /// The same, for a broker that may take up to `limit` to end.
+    /// Waits up to `limit` for a broker to exit, and marks it as down if it does. Returns its exit
+    /// status, or `None` on timeout.
     pub async fn ended_within(
         &mut self,
         broker: usize,
@@ -248,37 +258,38 @@ impl Cluster {
         Ok(ended)
     }
 
-    /// How many brokers there are, running or not.
+    /// Returns the number of brokers, including any that are down.
     pub fn size(&self) -> usize {
         self.brokers.len()
     }
 
-    /// `kill -9` of one broker.
+    /// Kills a broker with SIGKILL.
     pub fn kill(&mut self, broker: usize) -> anyhow::Result<()> {
-        self.brokers[broker].process.take().context("it is down already")?.kill()
+        self.brokers[broker].process.take().context("the broker is already down")?.kill()
     }
 
-    /// `kill -9` of some brokers, before the first of them is gone; those that are down already stay so.
+    /// Sends SIGKILL to several brokers before waiting for any of them to exit. Brokers that are
+    /// already down are skipped.
     pub fn kill_several(&mut self, brokers: &[usize]) -> anyhow::Result<()> {
         Process::kill_all(brokers.iter().filter_map(|broker| self.brokers[*broker].process.take()))
     }
 
-    /// SIGTERM to one broker, and waits for its end.
+    /// Sends SIGTERM to a broker and waits for it to exit successfully.
     pub async fn stop(&mut self, broker: usize) -> anyhow::Result<()> {
         self.brokers[broker].stop().await
     }
 
-    /// Starts a broker that is down, with the data it had. Does not wait.
+    /// Starts a broker that is down, with its existing data, without waiting for it to be ready.
     pub fn restart(&mut self, broker: usize) -> anyhow::Result<()> {
         self.brokers[broker].start()
     }
 
-    /// Sets the program that a broker runs from its next start.
+    /// Sets the binary that a broker runs from its next start.
     pub fn set_binary(&mut self, broker: usize, binary: PathBuf) {
         self.brokers[broker].binary = Some(binary);
     }
 
-    /// Restarts a name server with this program, and waits until it has a route again.
+    /// Restarts a name server with a different binary, and waits until it has a route again.
     pub async fn replace_name_server(
         &mut self,
         number: usize,
@@ -290,76 +301,77 @@ impl Cluster {
         node.start()?;
         let node = &self.name_servers[number];
         until(&format!("{} to have a route", node.name), PATIENCE, async || {
-            ensure!(!node.routes().await?.is_empty(), "it has none");
+            ensure!(!node.routes().await?.is_empty(), "the name server has no routes");
             Ok(())
         })
         .await
     }
 
-    /// Each broker uses this feature level from its next start, whatever `RAFTMQ_FEATURE_LEVEL` is.
+    /// Sets the feature level that each broker uses from its next start, overriding the inherited
+    /// `RAFTMQ_FEATURE_LEVEL`.
     pub fn set_feature_level(&mut self, level: u32) {
         for node in &mut self.brokers {
             node.feature_level = Some(level);
         }
     }
 
-    /// The feature level that the group uses.
+    /// Returns the active feature level of the broker group.
     pub async fn feature_level(&self) -> anyhow::Result<u32> {
         let request = wire::ClusterStatusRequest {};
         Ok(self.admin().await?.cluster_status(request).await?.into_inner().feature_level)
     }
 
-    /// Fails if a broker that should run has ended, for example by a panic.
+    /// Fails with [`Unmet::Wrong`] if a server has exited unexpectedly, for example after a panic.
     pub fn ensure_alive(&mut self) -> anyhow::Result<()> {
         for node in self.name_servers.iter_mut().chain(&mut self.brokers) {
             if let Some(process) = &mut node.process
                 && let Some(status) = process.exit_status()?
             {
                 let (name, log) = (&node.name, process.log_tail());
-                let text = format!("{name} ended by itself: {status}\n{log}");
+                let text = format!("{name} exited unexpectedly: {status}\n{log}");
                 return Err(Unmet::Wrong(text).into());
             }
         }
         Ok(())
     }
 
-    /// Waits until a broker answers that it is ready for clients.
+    /// Waits until a broker's `/readyz` endpoint reports that it is ready for clients.
     pub async fn ready(&self, broker: usize) -> anyhow::Result<()> {
         self.brokers[broker].ready().await
     }
 
     /// Sends a signal to a broker's process.
     pub fn signal(&self, broker: usize, signal: &str) -> anyhow::Result<()> {
-        self.brokers[broker].process.as_ref().context("it is down")?.signal(signal)
+        self.brokers[broker].process.as_ref().context("the broker is down")?.signal(signal)
     }
 
-    /// Status of every member that answers, sorted by node id.
+    /// Returns the status of every reachable member, sorted by node ID.
     pub async fn status(&self) -> anyhow::Result<Vec<wire::NodeStatusResponse>> {
         let request = wire::ClusterStatusRequest {};
         let response = self.admin().await?.cluster_status(request).await?.into_inner();
         Ok(response.members.into_iter().filter_map(|member| member.status).collect())
     }
 
-    /// Status of one broker.
+    /// Returns the status of one broker.
     pub async fn status_of(&self, broker: usize) -> anyhow::Result<wire::NodeStatusResponse> {
         let node_id = broker as u64 + 1;
         let own = self.status().await?.into_iter().find(|status| status.node_id == node_id);
-        own.with_context(|| format!("broker {node_id} does not answer"))
+        own.with_context(|| format!("broker {node_id} is unreachable"))
     }
 
-    /// The highest term that a broker knows.
+    /// Returns the highest term among the reachable brokers.
     pub async fn term(&self) -> anyhow::Result<u64> {
         let terms = self.status().await?.into_iter().map(|status| status.term);
-        terms.max().context("no broker answers")
+        terms.max().context("no broker is reachable")
     }
 
-    /// Waits until one broker leads and a majority follows it; returns its number.
+    /// Waits until a quorum of brokers agrees on a leader, and returns the leader's index.
     ///
-    /// It asks each running broker in turn, because a broker behind a throttled link may time out
-    /// when it requests the status of a healthy leader.
+    /// Queries each running broker until one confirms a leader, because a broker behind a throttled
+    /// link may time out when it requests the status of a healthy leader.
     pub async fn leader(&self) -> anyhow::Result<usize> {
         until("a leader", PATIENCE, async || {
-            let mut found = Err(anyhow::anyhow!("no broker runs"));
+            let mut found = Err(anyhow::anyhow!("no broker is running"));
             for node in self.brokers.iter().filter(|node| node.process.is_some()) {
                 found = self.leader_seen_by(node).await;
                 if found.is_ok() {
@@ -376,54 +388,55 @@ impl Cluster {
         let members =
             admin.cluster_status(wire::ClusterStatusRequest {}).await?.into_inner().members;
         let statuses = Vec::from_iter(members.into_iter().filter_map(|member| member.status));
-        let leader = leading(&statuses).context("nobody leads")?;
+        let leader = leading(&statuses).context("there is no leader")?;
         let same = |status: &&wire::NodeStatusResponse| status.leader_id == leader.node_id;
         let followers = statuses.iter().filter(same).count();
-        ensure!(followers * 2 > self.size(), "{followers} nodes know the leader");
+        ensure!(followers * 2 > self.size(), "only {followers} nodes recognize the leader");
         Ok(leader.node_id as usize - 1)
     }
 
-    /// Hands leadership to a broker, and waits until it leads.
+    /// Transfers leadership to a broker, and waits until it is the leader.
     pub async fn lead(&self, broker: usize) -> anyhow::Result<()> {
         let node_id = broker as u64 + 1;
-        until(&format!("broker {node_id} to lead"), PATIENCE, async || {
+        until(&format!("broker {node_id} to become leader"), PATIENCE, async || {
             let request = wire::TransferLeaderCommand { to_node_id: node_id, ..Default::default() };
             self.admin().await?.transfer_leader(request).await?;
-            ensure!(self.leader().await? == broker, "another one leads");
+            ensure!(self.leader().await? == broker, "another broker is the leader");
             Ok(())
         })
         .await
     }
 
-    /// Fails unless a broker has applied all that the leader has.
+    /// Fails unless a broker has applied the log up to the leader's commit index.
     pub async fn caught_up_now(&self, broker: usize) -> anyhow::Result<()> {
         let statuses = self.status().await?;
-        let goal = leading(&statuses).context("nobody leads")?.commit_index;
+        let goal = leading(&statuses).context("there is no leader")?.commit_index;
         let own = statuses.iter().find(|status| status.node_id == broker as u64 + 1);
-        let applied = own.context("it does not answer")?.applied_index;
-        ensure!(applied >= goal, "at {applied} of {goal}");
+        let applied = own.context("the broker is unreachable")?.applied_index;
+        ensure!(applied >= goal, "applied index {applied} is below {goal}");
         Ok(())
     }
 
-    /// Waits until a broker has applied what is committed now, and may vote.
+    /// Waits until a broker is a voter, has applied the entries that are committed now, and is
+    /// ready.
     pub async fn caught_up(&self, broker: usize) -> anyhow::Result<()> {
         let node_id = broker as u64 + 1;
         let mut goal = None;
         until(&format!("broker {node_id} to catch up"), PATIENCE, async || {
             let statuses = self.status().await?;
-            let leader = leading(&statuses).context("nobody leads")?;
+            let leader = leading(&statuses).context("there is no leader")?;
             let goal = *goal.get_or_insert(leader.commit_index);
             let own = statuses.iter().find(|status| status.node_id == node_id);
-            let own = own.context("it does not answer")?;
-            ensure!(own.membership == "voter", "it is a {}", own.membership);
-            ensure!(own.applied_index >= goal, "at {} of {goal}", own.applied_index);
+            let own = own.context("the broker is unreachable")?;
+            ensure!(own.membership == "voter", "the broker is a {}, not a voter", own.membership);
+            ensure!(own.applied_index >= goal, "applied index {} is below {goal}", own.applied_index);
             Ok(())
         })
         .await?;
         self.ready(broker).await
     }
 
-    /// The same for all brokers.
+    /// Waits until every broker is a voter, has caught up with the leader, and is ready.
     pub async fn all_caught_up(&self) -> anyhow::Result<()> {
         for broker in 0..self.size() {
             self.caught_up(broker).await?;
@@ -431,15 +444,15 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until all brokers have applied the same log, and fails if their states then differ.
-    /// Returns the index they agree at.
+    /// Waits until all brokers have the same applied index, and returns that index. Fails with
+    /// [`Unmet::Wrong`] if their state hashes differ.
     pub async fn agree(&self) -> anyhow::Result<u64> {
-        let verdict = until("all brokers at the same index", PATIENCE, async || {
+        let verdict = until("all brokers to reach the same index", PATIENCE, async || {
             let statuses = self.status().await?;
-            ensure!(statuses.len() == self.size(), "only {} brokers answer", statuses.len());
+            ensure!(statuses.len() == self.size(), "only {} brokers are reachable", statuses.len());
             let index = statuses[0].applied_index;
             let applied: Vec<u64> = statuses.iter().map(|status| status.applied_index).collect();
-            ensure!(applied.iter().all(|applied| *applied == index), "applied {applied:?}");
+            ensure!(applied.iter().all(|applied| *applied == index), "applied indexes: {applied:?}");
             let hashes: Vec<u64> = statuses.iter().map(|status| status.state_hash).collect();
             Ok((index, hashes))
         });
@@ -449,7 +462,8 @@ impl Cluster {
         Ok(index)
     }
 
-    /// Makes topics and groups, and waits until every name server knows the topics.
+    /// Creates topics and consumer groups with default settings, and waits until every name server
+    /// has routes for the topics.
     pub async fn create(&self, topics: &[String], groups: &[String]) -> anyhow::Result<()> {
         let topic =
             |name: &String| wire::CreateTopicRequest { name: name.clone(), ..Default::default() };
@@ -460,7 +474,8 @@ impl Cluster {
         self.create_as(&topics, &groups).await.map(drop)
     }
 
-    /// The same with settings; returns what became of the groups.
+    /// Creates topics and consumer groups from full requests, and waits until every name server has
+    /// routes for the topics. Returns the created groups.
     pub async fn create_as(
         &self,
         topics: &[wire::CreateTopicRequest],
@@ -489,8 +504,9 @@ impl Cluster {
         Ok(made)
     }
 
-    /// Every topic and group, and every group that a name server has a route of; one line each. Without topics
-    /// of dead letters, which come with the first one.
+    /// Returns one sorted line for each topic, each consumer group, and each broker group route on
+    /// a running name server. Dead-letter topics are omitted, because they are created on first
+    /// use.
     pub async fn inventory(&self) -> anyhow::Result<Vec<String>> {
         let mut admin = self.admin().await?;
         let topics = admin.list_topics(wire::ListTopicsRequest { this_node: false }).await?;
@@ -509,7 +525,7 @@ impl Cluster {
         Ok(lines)
     }
 
-    /// What each name server knows, by name server; those that are down are left out.
+    /// Returns the routes of each running name server.
     pub async fn routes(&self) -> anyhow::Result<Vec<Vec<wire::GroupRoute>>> {
         let mut all = Vec::new();
         for server in self.name_servers.iter().filter(|server| server.process.is_some()) {
@@ -518,19 +534,20 @@ impl Cluster {
         Ok(all)
     }
 
-    /// Reads every queue of a topic from its beginning, without consuming.
+    /// Returns the ID and body of every message in a topic, without consuming them.
     pub async fn stored(&self, topic: &str) -> anyhow::Result<Vec<Stored>> {
         self.messages(topic).await?.into_iter().map(as_stored).collect()
     }
 
-    /// The same, with all that the messages have.
+    /// Returns every message in a topic with all its properties, without consuming them. Fails if
+    /// retention has deleted any.
     pub async fn messages(&self, topic: &str) -> anyhow::Result<Vec<raftmq_proto::v2::Message>> {
         let mut admin = self.admin().await?;
         let request = wire::DescribeTopicRequest { name: topic.into(), ..Default::default() };
         let queues = admin.describe_topic(request).await?.into_inner().queues;
         let mut stored = Vec::new();
         for queue in queues {
-            ensure!(queue.min_offset == 0, "retention took from queue {}", queue.queue_id);
+            ensure!(queue.min_offset == 0, "retention has trimmed queue {}", queue.queue_id);
             let request = wire::PeekMessagesRequest {
                 topic: topic.into(),
                 queue_id: Some(queue.queue_id),
@@ -541,27 +558,28 @@ impl Cluster {
         Ok(stored)
     }
 
-    /// Messages that a group has not acknowledged yet, in all queues it has ever received from.
+    /// Returns the number of messages that a group has not acknowledged, across all queues from
+    /// which it has ever received.
     pub async fn unconsumed(&self, group: &str) -> anyhow::Result<u64> {
         let request = wire::DescribeGroupRequest { name: group.into(), ..Default::default() };
         let described = self.admin().await?.describe_group(request).await?.into_inner();
         let left = |queue: &wire::QueueProgress| match queue.lite_topic_count {
             0 => queue.max_offset - queue.commit_offset,
-            // All lite topics together have no offsets.
+            // The progress of lite topics is aggregated and has no offsets.
             _ => queue.ready_count + queue.inflight_count + queue.held_count,
         };
         Ok(described.progress.iter().map(left).sum())
     }
 
-    /// The ends of all logs, for the report of a failure.
+    /// Returns the last log lines of every running server, for failure reports.
     pub fn log_tails(&self) -> String {
         let running = self.name_servers.iter().chain(&self.brokers);
         running.filter_map(|node| node.process.as_ref()).map(Process::log_tail).collect()
     }
 
-    /// A connection to the admin service of some broker that runs.
+    /// Connects to the admin service of any running broker.
     async fn admin(&self) -> anyhow::Result<AdminClient<Channel>> {
-        let mut failed = anyhow::anyhow!("no broker runs");
+        let mut failed = anyhow::anyhow!("no broker is running");
         for node in self.brokers.iter().filter(|node| node.process.is_some()) {
             match connect(&node.address(node.admin_port)).await {
                 Ok(channel) => return Ok(AdminClient::new(channel)),
@@ -581,7 +599,7 @@ impl Node {
         self.address(self.client_port)
     }
 
-    /// Of a name server: what it knows.
+    /// Returns the routes of this node, which must be a name server.
     async fn routes(&self) -> anyhow::Result<Vec<wire::GroupRoute>> {
         let channel = connect(&self.client_address()).await?;
         let listed = NameServerClient::new(channel).list_routes(wire::ListRoutesRequest {}).await?;
@@ -589,7 +607,7 @@ impl Node {
     }
 
     fn start(&mut self) -> anyhow::Result<()> {
-        ensure!(self.process.is_none(), "{} runs already", self.name);
+        ensure!(self.process.is_none(), "{} is already running", self.name);
         let binary = match &self.binary {
             Some(binary) => binary.as_path(),
             None => paths::binary()?,
@@ -611,10 +629,10 @@ impl Node {
     }
 
     async fn stop(&mut self) -> anyhow::Result<()> {
-        let mut process = self.process.take().context("it is down already")?;
+        let mut process = self.process.take().context("the server is already down")?;
         process.terminate()?;
         let status = process.ended(STOP_LIMIT).await?;
-        must!(status.success(), "a stopped server ended with {status}\n{}", process.log_tail());
+        must!(status.success(), "graceful shutdown failed with {status}\n{}", process.log_tail());
         Ok(())
     }
 
@@ -633,7 +651,7 @@ fn broker_name(node_id: usize) -> String {
     format!("broker-{node_id}")
 }
 
-/// Where a broker is, and the port where its peers connect.
+/// The site of a broker, and the port that its peers connect to.
 struct Member {
     place: ServerSite,
     peer_port: u16,
@@ -711,11 +729,12 @@ fn broker(
 }
 
 fn leading(statuses: &[wire::NodeStatusResponse]) -> Option<&wire::NodeStatusResponse> {
-    // Just after an election the old leader may still believe in itself.
+    // Just after an election, the previous leader may still report itself as leader.
     statuses.iter().filter(|status| status.role == "leader").max_by_key(|status| status.term)
 }
 
-/// Reads these offsets of a queue, without consuming.
+/// Reads a range of offsets from a queue without consuming the messages. Fails if the range has a
+/// gap.
 pub(crate) async fn read_queue(
     node: &mut AdminClient<Channel>,
     mut request: wire::PeekMessagesRequest,
@@ -726,10 +745,10 @@ pub(crate) async fn read_queue(
     while next < offsets.end {
         (request.offset, request.count) = (Some(next), PEEK_COUNT);
         let messages = node.peek_messages(request.clone()).await?.into_inner().messages;
-        ensure!(!messages.is_empty(), "a queue of {} has a hole at {next}", request.topic);
+        ensure!(!messages.is_empty(), "a queue of {} has a gap at offset {next}", request.topic);
         for message in messages {
             let offset = message.system_properties.as_ref().and_then(|it| it.queue_offset);
-            ensure!(offset == i64::try_from(next).ok(), "{offset:?} where {next} belongs");
+            ensure!(offset == i64::try_from(next).ok(), "expected offset {next}, got {offset:?}");
             stored.push(message);
             next += 1;
         }
@@ -748,13 +767,13 @@ async fn connect(address: &str) -> anyhow::Result<Channel> {
     Ok(endpoint.connect().await?)
 }
 
-/// A connection for requests that take up to `timeout`. Connects when it is needed.
+/// Returns a lazily connecting gRPC channel with this request timeout.
 pub(crate) fn channel(address: &str, timeout: Duration) -> anyhow::Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
     Ok(endpoint.connect_timeout(CONNECT_LIMIT).timeout(timeout).connect_lazy())
 }
 
-/// What a server answers to a GET, with its head.
+/// Sends an HTTP GET request and returns the raw response, including the status line and headers.
 pub(crate) async fn http_get(address: &str, path: &str) -> anyhow::Result<String> {
     let exchange = async {
         let mut stream = TcpStream::connect(address).await?;
@@ -764,10 +783,10 @@ pub(crate) async fn http_get(address: &str, path: &str) -> anyhow::Result<String
         anyhow::Ok(answer)
     };
     let answer = tokio::time::timeout(REQUEST_LIMIT, exchange).await;
-    answer.with_context(|| format!("no answer from {address} in time"))?
+    answer.with_context(|| format!("HTTP request to {address} timed out"))?
 }
 
-/// Milliseconds since 1970.
+/// Returns the current Unix time in milliseconds.
 pub fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)

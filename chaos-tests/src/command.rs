@@ -1,4 +1,4 @@
-//! The verbs of `chaos`.
+//! The command-line interface of `chaos`.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -22,30 +22,30 @@ macro_rules! say {
 
 const AFTER_HELP: &str = "\
 Examples:
-  chaos probe                         what this machine allows
-  chaos drill kill-leader --seed 7    one drill; its report is chaos-runs/kill-leader-7/report.html
-  chaos drill kill-all --load java    the same faults under another load
-  chaos suite smoke                   the quick ones
-  chaos suite ci --shard 1/4          a quarter of the drills, once each
-  chaos suite messages --jobs 6       every fault under everything that messages can do
-  chaos compare                       the same faults for Apache RocketMQ, side by side
-  chaos selftest                      show that planted bugs are caught
+  chaos probe                         show which drill requirements this machine meets
+  chaos drill kill-leader --seed 7    run one drill; see chaos-runs/kill-leader-7/report.html
+  chaos drill kill-all --load java    run the same faults with another workload
+  chaos suite smoke                   run the quick drills
+  chaos suite ci --shard 1/4          run a quarter of the drills, once each
+  chaos suite messages --jobs 6       run every fault against every messaging feature
+  chaos compare                       run the same faults against RaftMQ and Apache RocketMQ
+  chaos selftest                      verify that injected bugs are detected
   chaos check chaos-runs/kill-leader-7/history.jsonl
 
-The brokers are processes of the raftmq binary beside this one, or of RAFTMQ_BIN.
-A run's directory has report.html and summary.md for people, report.json for machines, history.jsonl
-with every operation, and the servers' own logs.
-Exit codes: 0 pass, 1 fail, 2 unknown: a fault had no effect, or the machine lacks something.
+The servers run the raftmq binary next to this program, or the binary in RAFTMQ_BIN.
+Each run's directory contains report.html, summary.md, the machine-readable report.json,
+history.jsonl with every operation, and the server logs.
+Exit codes: 0 pass, 1 fail, 2 unknown (a fault had no effect, or a requirement is not met).
 If a fault had no effect, a suite repeats the drill with the next seed.";
 
-/// Failure drills: breaks a cluster of real processes under load, and judges what it promised.
+/// Injects faults into a RaftMQ cluster under load and checks its guarantees.
 #[derive(Parser)]
 #[command(name = "chaos", version, after_help = AFTER_HELP, max_term_width = 100)]
 pub struct Cli {
     #[command(subcommand)]
     verb: Verb,
 
-    /// Where runs leave their histories and reports
+    /// Directory for the histories and reports of runs
     #[arg(long, global = true, default_value = "chaos-runs", value_name = "DIRECTORY")]
     runs: PathBuf,
 
@@ -56,26 +56,26 @@ pub struct Cli {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Show what this machine allows
+    /// Show which drill requirements this machine meets
     Probe,
-    /// List the plans of faults, and the loads
+    /// List the fault plans and the workloads
     List,
     /// Run one drill
     Drill {
-        /// A plan, as in `chaos list`, or LOAD-PLAN
+        /// Plan name from `chaos list`, or LOAD-PLAN to combine a workload with a plan
         name: String,
-        /// What applications do meanwhile, as in `chaos list`; without it, the plan's own load
+        /// Workload from `chaos list`; defaults to the workload of the plan
         #[arg(long)]
         load: Option<String>,
-        /// Seed of everything random
+        /// Seed for all random choices
         #[arg(long, default_value_t = 1)]
         seed: u64,
     },
-    /// Run several drills
+    /// Run a suite of drills
     Suite {
-        /// smoke, ci or messages
+        /// Suite name: smoke, ci or messages
         name: String,
-        /// No further drill begins after this number of minutes
+        /// Time budget in minutes, after which no new drill starts
         #[arg(long, default_value_t = 60)]
         budget: u64,
         /// Run only every Nth drill, beginning with the Kth
@@ -84,52 +84,54 @@ enum Verb {
         /// Skip drills that this machine cannot run; otherwise they count as unknown
         #[arg(long)]
         allow_missing: bool,
-        /// Seed of everything random
+        /// Seed for all random choices
         #[arg(long, default_value_t = 1)]
         seed: u64,
-        /// Drills at the same time: each has its own processes, network and disks
+        /// Number of concurrent drills; each uses separate processes, networks and disks
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=16))]
         jobs: u8,
     },
-    /// Run the checkers over the history of a run again
+    /// Rerun the checkers on a recorded history
     Check {
-        /// Its history.jsonl, beside its report.json
+        /// Path of the run's history.jsonl; report.json must be in the same directory
         history: PathBuf,
     },
-    /// Show that planted bugs are caught (`chaos-tests/planted-bugs.sh chaos`)
+    /// Verify that injected bugs are detected (`chaos-tests/planted-bugs.sh chaos`)
     Selftest {
-        /// Only these bugs
+        /// Bugs to test; defaults to all
         bugs: Vec<String>,
         /// Check only every Nth bug, beginning with the Kth
         #[arg(long, default_value = "1/1", value_name = "K/N")]
         shard: Shard,
-        /// Seed of everything random
+        /// Seed for all random choices
         #[arg(long, default_value_t = 1)]
         seed: u64,
-        /// Bugs at the same time
+        /// Number of bugs to test concurrently
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=16))]
         jobs: u8,
     },
     /// Compare RaftMQ with Apache RocketMQ under the same process faults
     ///
-    /// Needs Java and Maven; RocketMQ's released servers are fetched. Writes compare.md. The exit code is RaftMQ's: what
-    /// RocketMQ loses is a figure.
+    /// Requires Java and Maven, and downloads the RocketMQ release. Writes compare.md. The exit
+    /// code depends only on RaftMQ; messages that RocketMQ loses are only reported.
     Compare {
-        /// Seed of the order of the faults
+        /// Seed for the order of the faults
         #[arg(long, default_value_t = 1)]
         seed: u64,
     },
-    /// Start Apache RocketMQ with a topic `bench`, and print where clients of gRPC connect (`make bench SUITE=peers`)
+    /// Start Apache RocketMQ with the topic `bench` and print its gRPC endpoint
+    /// (`make bench SUITE=peers`)
     ///
-    /// It ends with this command. Needs Java and Maven.
+    /// RocketMQ stops when this command exits. Requires Java and Maven.
     Rocketmq {
-        /// Three brokers, which flush what they acknowledge, instead of one with Apache's defaults
+        /// Start three brokers that flush before acknowledging, instead of one broker with Apache's
+        /// defaults
         #[arg(long)]
         replicas: bool,
     },
 }
 
-/// 0 pass, 1 fail, 2 unknown.
+/// Returns the process exit code for a verdict.
 pub fn exit_code(verdict: Verdict) -> u8 {
     match verdict {
         Verdict::Pass => 0,
@@ -151,7 +153,7 @@ pub async fn run(cli: Cli) -> anyhow::Result<Verdict> {
             if let Some(name) = load {
                 let load = drill::loads().find(|load| load.name == name);
                 drill = drill.under(
-                    load.with_context(|| format!("there is no load {name}; see `chaos list`"))?,
+                    load.with_context(|| format!("unknown workload {name}; see `chaos list`"))?,
                 );
             }
             book.drill(&drill, seed).await
@@ -176,9 +178,9 @@ pub async fn run(cli: Cli) -> anyhow::Result<Verdict> {
         Verb::Selftest { bugs, shard, seed, jobs } => {
             let results =
                 selftest::run(&book.runs, &bugs, shard, ATTEMPTS_MAX, seed, jobs.into()).await?;
-            ensure!(!results.is_empty(), "there is no such bug");
+            ensure!(!results.is_empty(), "no injected bug matches the selection");
             let caught = results.iter().filter(|is_caught| **is_caught).count();
-            say!("{caught} of {} planted bugs were caught", results.len());
+            say!("{caught} of {} injected bugs were caught", results.len());
             Ok(if caught == results.len() { Verdict::Pass } else { Verdict::Fail })
         }
         Verb::Compare { seed } => {
@@ -202,13 +204,14 @@ pub async fn run(cli: Cli) -> anyhow::Result<Verdict> {
 
 fn find(name: &str) -> anyhow::Result<Drill> {
     drill::find(name)
-        .with_context(|| format!("there is no drill {name}; `chaos list` shows those there are"))
+        .with_context(|| format!("unknown drill {name}; see `chaos list`"))
 }
 
-/// Seeds that are tried for a drill of a suite whose verdict is unknown, and for a planted bug.
+/// The maximum number of seeds tried for an injected bug, or for a suite's drill whose verdict is
+/// unknown.
 const ATTEMPTS_MAX: u64 = 3;
 
-/// How a suite is run.
+/// The options of `chaos suite`.
 struct Suite {
     budget: Duration,
     shard: Shard,
@@ -217,7 +220,7 @@ struct Suite {
     jobs: usize,
 }
 
-/// Where runs are kept, and how they are made and shown.
+/// Runs drills and suites, and prints their results.
 struct Book {
     runs: PathBuf,
     benchmark: bool,
@@ -227,11 +230,12 @@ impl Book {
     /// Runs one drill and prints its result.
     ///
     /// # Errors
-    /// The machine lacks something that the drill needs, or the harness itself failed.
+    /// Returns an error if the machine does not meet the drill's requirements or the harness
+    /// failed.
     async fn drill(&self, drill: &Drill, seed: u64) -> anyhow::Result<Verdict> {
         let drill = &Drill { benchmark: self.benchmark, ..*drill };
         if let Some(missing) = probe::missing(drill.needs) {
-            bail!("this machine lacks {missing}");
+            bail!("unmet requirement: {missing}");
         }
         let prepared = *drill;
         tokio::task::spawn_blocking(move || drill::prepare(&prepared)).await??;
@@ -245,19 +249,19 @@ impl Book {
     }
 
     async fn suite(&self, name: &str, suite: &Suite) -> anyhow::Result<Verdict> {
-        let drills = drill::suite(name).context("suites are smoke, ci and messages")?;
+        let drills = drill::suite(name).context("unknown suite; expected smoke, ci or messages")?;
         let begin = Instant::now();
         let verdicts = stream::iter(suite.shard.select(&drills))
             .map(async |drill| {
                 if let Some(missing) = probe::missing(drill.needs).filter(|_| suite.allow_missing) {
-                    say!("{:<42} SKIPPED  this machine lacks {missing}", drill.name);
+                    say!("{:<42} SKIPPED  unmet requirement: {missing}", drill.name);
                     return Verdict::Pass;
                 }
                 // A random fault that had no effect may have one with the next seed. Failures and
                 // errors of the harness are never retried.
                 for seed in suite.seed..suite.seed + ATTEMPTS_MAX {
                     if begin.elapsed() > suite.budget {
-                        show_not_run(drill, seed, "no time left");
+                        show_not_run(drill, seed, "time budget exhausted");
                         break;
                     }
                     match self.drill(drill, seed).await {
@@ -281,7 +285,7 @@ impl Book {
     }
 }
 
-/// Prints rows as a table; the first row is the head.
+/// Prints rows as an aligned table. The first row is the header.
 fn print_table(title: &str, rows: &[Vec<String>]) {
     say!("\n{title}");
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
@@ -340,7 +344,7 @@ fn list() {
     for load in drill::loads() {
         rows.push(vec![load.name.to_owned(), names(load.needs), load.about.to_owned()]);
     }
-    print_table("loads: chaos drill PLAN --load LOAD", &rows);
+    print_table("workloads: chaos drill PLAN --load LOAD", &rows);
 }
 
 fn show_findings(findings: &[Finding]) {

@@ -1,7 +1,8 @@
-//! RaftMQ and Apache RocketMQ, one after the other, under the same load and the same process faults: what was lost, and how
-//! long nothing could be written. The load is that of the official Java client with its defaults.
+//! Runs RaftMQ and then Apache RocketMQ under the same workload and process faults, and compares
+//! message loss and write unavailability.
 //!
-//! What RocketMQ loses is a figure; the verdict is RaftMQ's.
+//! The workload uses the official Java client with its default settings. The verdict depends only
+//! on RaftMQ; messages that RocketMQ loses are only reported.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -23,42 +24,44 @@ use crate::rocketmq::{self, BROKERS};
 use crate::until;
 
 const SIZE: Size = Size { name_servers: 3, brokers: BROKERS };
-/// The topic, and the group that consumes it. No topic of RocketMQ may be called as its cluster.
+/// The name of the topic and of its consumer group. RocketMQ does not allow a topic with the name
+/// of its cluster.
 const TOPIC: &str = "side-by-side";
-/// Sends a second.
+/// The send rate in messages per second.
 const RATE: u32 = 100;
-/// How often each fault is made.
+/// The number of times that each fault is injected.
 const ROUNDS: usize = 3;
-/// Load before the first fault: the baseline, and time for Java to get warm.
+/// The duration of the workload before the first fault, which gives a baseline and warms up the
+/// JVM.
 const WARM_UP: Duration = Duration::from_secs(20);
-/// Time between two faults, once a cluster is whole and sends go through.
+/// The pause before the next fault, after the cluster has recovered and sends succeed again.
 const REST: Duration = Duration::from_secs(6);
-/// For a cluster to be whole again, and for sends to go through.
+/// The timeout for the replicas to catch up, and again for sends to succeed.
 const SETTLE_LIMIT: Duration = Duration::from_secs(180);
-/// Sends go through if four of five that are due in this time were acknowledged.
+/// Sends have recovered when 80% of the sends expected in a window of this length are acknowledged.
 const FLOWING_OVER: Duration = Duration::from_secs(3);
-/// After this time without a delivery no more will come: it is longer than any invisible time.
+/// The drain ends after this long without progress. It exceeds every invisible time.
 const QUIET: Duration = Duration::from_secs(90);
 
-/// A cluster whose brokers can be broken. Brokers are numbered from 0.
+/// A cluster into which process faults can be injected. Brokers are indexed from 0.
 pub(crate) trait Subject {
-    /// What clients are given.
+    /// Returns the endpoint for clients.
     fn endpoint(&self) -> String;
-    /// Makes a topic, and a consumer group of that name.
+    /// Creates a topic and a consumer group with the same name.
     async fn create(&self, topic: &str) -> anyhow::Result<()>;
-    /// Waits for a leader, and returns its number.
+    /// Waits for a leader and returns its index.
     async fn leader(&self) -> anyhow::Result<usize>;
-    /// Fails unless every broker has, or nearly has, what the leader has.
+    /// Fails unless every broker has caught up, or nearly caught up, with the leader.
     async fn whole(&self) -> anyhow::Result<()>;
-    /// `kill -9` of some brokers at once.
+    /// Kills several brokers at once with SIGKILL.
     fn kill(&mut self, brokers: &[usize]) -> anyhow::Result<()>;
-    /// SIGTERM to a broker, and waits for its end.
+    /// Sends SIGTERM to a broker and waits for it to exit.
     async fn stop(&mut self, broker: usize) -> anyhow::Result<()>;
-    /// Starts a broker that is down. Does not wait.
+    /// Starts a broker that is down, without waiting for it to be ready.
     fn restart(&mut self, broker: usize) -> anyhow::Result<()>;
     /// Sends a signal to a broker.
     fn signal(&self, broker: usize, signal: &str) -> anyhow::Result<()>;
-    /// Every message of a topic.
+    /// Returns every message in a topic.
     async fn stored(&self, topic: &str) -> anyhow::Result<Vec<Stored>>;
 }
 
@@ -101,7 +104,7 @@ impl Subject for Cluster {
     }
 }
 
-/// What happens to processes.
+/// A fault that targets broker processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     KillLeader,
@@ -123,11 +126,11 @@ impl Fault {
         }
     }
 
-    /// Time until the processes resume.
+    /// Returns the time until the processes are resumed or restarted.
     fn hold(self) -> Duration {
         let seconds = match self {
-            // Longer than any of the clusters needs to detect the failure: the gap then measures the failover, not the
-            // restart of the killed broker.
+            // This exceeds the failure detection time of every cluster, so the write gap measures
+            // the failover and not the restart of the killed broker.
             Self::KillLeader => 20,
             Self::PauseLeader => 6,
             Self::RestartLeader => 0,
@@ -153,10 +156,11 @@ impl Fault {
     }
 }
 
-/// What each fault did to one cluster.
+/// The statistics of one cluster, keyed by fault name.
 type Rows = BTreeMap<&'static str, Figures>;
 
-/// Runs both settings of RocketMQ and RaftMQ, and writes the table `compare.md` into `directory`. Returns it, too.
+/// Runs RaftMQ and both RocketMQ configurations, and writes the comparison table to `compare.md` in
+/// `directory`. Returns the verdict for RaftMQ and the table.
 pub async fn compare(directory: &Path, seed: u64) -> anyhow::Result<(Verdict, String)> {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let mut faults = Vec::new();
@@ -191,7 +195,7 @@ async fn run(
     subject.create(TOPIC).await?;
     let (client, endpoint) = (Client::Java, subject.endpoint());
     client.build()?;
-    // The group has to be there before the first message.
+    // The consumer must be running before the first message is sent.
     let consumer = Consumer::start(client, "push", directory, &endpoint, TOPIC, TOPIC).await?;
     let producer = Producer::start(client, directory, &endpoint, TOPIC, RATE).await?;
     let mut begun = vec![("none", monotonic_ns())];
@@ -208,13 +212,13 @@ async fn run(
     Ok(by_fault(&begun, end_ns, &sends, &consumer.operations(), &stored))
 }
 
-/// Waits until the cluster is as before.
+/// Waits until the replicas have caught up and sends succeed again, and then pauses for `REST`.
 async fn settle(subject: &impl Subject, producer: &Producer) -> anyhow::Result<()> {
-    until("the cluster to be whole", SETTLE_LIMIT, async || subject.whole().await).await?;
+    until("the replicas to catch up", SETTLE_LIMIT, async || subject.whole().await).await?;
     let due = RATE as usize * FLOWING_OVER.as_secs() as usize;
-    until("sends to go through", SETTLE_LIMIT, async || {
+    until("sends to succeed", SETTLE_LIMIT, async || {
         let acknowledged = producer.acknowledged_within(FLOWING_OVER);
-        ensure!(acknowledged * 5 >= due * 4, "{acknowledged} of {due} were acknowledged");
+        ensure!(acknowledged * 5 >= due * 4, "only {acknowledged} of {due} sends were acknowledged");
         Ok(())
     })
     .await?;
@@ -222,7 +226,7 @@ async fn settle(subject: &impl Subject, producer: &Producer) -> anyhow::Result<(
     Ok(())
 }
 
-/// Waits until everything that was acknowledged was delivered, or nothing more comes.
+/// Waits until every acknowledged message is delivered, or deliveries stop making progress.
 async fn drain(sends: &[Foreign], consumer: &Consumer) -> anyhow::Result<()> {
     let (mut fewest, mut latest) = (usize::MAX, Instant::now());
     while latest.elapsed() < QUIET {
@@ -239,7 +243,7 @@ async fn drain(sends: &[Foreign], consumer: &Consumer) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// In Markdown, fault by fault.
+/// Renders the results as a Markdown table, grouped by fault.
 fn table(sides: &[(&str, Rows)]) -> String {
     const HEAD: &str = "\
 | fault | cluster | gap ms | acknowledged | lost | failed | stored twice | again |

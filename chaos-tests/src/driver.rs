@@ -1,6 +1,10 @@
-//! Official clients, each in a process that carries out commands (`clients/README.md`).
+//! Controls the official RocketMQ clients through driver processes.
 //!
-//! Not here: what is done with them. [`driver_load`](crate::driver_load): under load; `tests/clients`: everything else.
+//! A driver wraps one client library and executes commands that it reads as JSON lines (see
+//! `clients/README.md`). A reader thread per driver matches responses to commands by sequence
+//! number and collects all other lines as events.
+//!
+//! The workloads in `driver_load` and the scenarios in `tests/clients` build on this module.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -22,19 +26,19 @@ use tokio::time::timeout;
 use crate::history::monotonic_ns;
 use crate::paths;
 
-/// Timeout of a command, with all retries of the client, on a busy machine.
+/// The timeout of a command, which allows for all client retries on a busy machine.
 const ANSWER_LIMIT: Duration = Duration::from_secs(60);
-/// Timeout for messages to arrive, redeliveries included.
+/// The timeout for messages to arrive, including redeliveries.
 pub const EVENT_LIMIT: Duration = Duration::from_secs(90);
 const PAUSE: Duration = Duration::from_millis(50);
-/// Invisible time of messages that a simple consumer receives.
+/// The invisible time of messages that a simple consumer receives.
 const INVISIBLE: Duration = Duration::from_secs(30);
-/// Messages that a simple consumer asks for at once.
+/// The maximum number of messages that a simple consumer requests per receive.
 const BATCH: usize = 16;
 /// The number of bodies or log lines that an error shows.
 const SHOWN: usize = 30;
 
-/// An official client.
+/// An official RocketMQ client library.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Client {
     /// `rocketmq-client-java`.
@@ -45,23 +49,23 @@ pub enum Client {
     Python,
     /// `rocketmq-client-nodejs`.
     Node,
-    /// The crate `rocketmq`.
+    /// The `rocketmq` crate.
     Rust,
-    /// `rocketmq-client` for Java 5.
+    /// The Java remoting client `rocketmq-client`, version 5.
     ClassicJava,
-    /// `rocketmq-client` for Java 4.
+    /// The Java remoting client `rocketmq-client`, version 4.
     ClassicJava4,
-    /// `rocketmq-client-go`.
+    /// The Go remoting client `rocketmq-client-go`.
     ClassicGo,
 }
 
 impl Client {
-    /// Every client of the gRPC API.
+    /// All clients that use the gRPC API.
     pub const GRPC: [Self; 5] = [Self::Java, Self::Go, Self::Python, Self::Node, Self::Rust];
-    /// Every client for the remoting protocol.
+    /// All clients that use the remoting protocol.
     pub const CLASSIC: [Self; 3] = [Self::ClassicJava, Self::ClassicJava4, Self::ClassicGo];
 
-    /// Its name in tests, topics and logs.
+    /// Returns the name used in tests, topics and logs.
     pub fn name(self) -> &'static str {
         match self {
             Self::Java => "java",
@@ -75,12 +79,12 @@ impl Client {
         }
     }
 
-    /// Whether it speaks the remoting protocol.
+    /// Returns whether the client uses the remoting protocol.
     pub fn is_classic(self) -> bool {
         Self::CLASSIC.contains(&self)
     }
 
-    /// Folder of its driver in `clients/`.
+    /// Returns the directory of the client's driver in `clients/`.
     fn folder(self) -> &'static str {
         match self {
             Self::ClassicJava4 => Self::ClassicJava.name(),
@@ -88,7 +92,7 @@ impl Client {
         }
     }
 
-    /// Version of the client, where a driver is built with several.
+    /// Returns the library version if the driver is built against several versions.
     fn version(self) -> Option<&'static str> {
         match self {
             Self::ClassicJava => Some("5.3.3"),
@@ -97,7 +101,7 @@ impl Client {
         }
     }
 
-    /// A command that builds or runs its driver.
+    /// Returns the `driver.sh` command that builds or runs the driver.
     fn script(self, verb: &str) -> anyhow::Result<Command> {
         let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/clients/driver.sh"));
         command.args([verb, self.folder()]).args(self.version());
@@ -105,7 +109,8 @@ impl Client {
         Ok(command)
     }
 
-    /// The kinds of consumers that an application would use for ordinary messages, the usual one first.
+    /// Returns the consumer types that an application would use for normal messages, the most
+    /// common type first.
     pub fn consumers(self) -> &'static [&'static str] {
         match self {
             Self::Rust => &["simple"],
@@ -114,17 +119,17 @@ impl Client {
         }
     }
 
-    /// Builds the driver, into the target directory. Quick when there is nothing to do.
+    /// Builds the driver in the target directory. This is fast if the driver is up to date.
     pub fn build(self) -> anyhow::Result<()> {
         let out = paths::client_output(self.folder())?;
         std::fs::create_dir_all(&out)?;
-        // Tests of several processes may come here at once.
+        // Several test processes may build the same driver concurrently.
         let lock = File::create(out.with_extension("lock"))?;
         lock.lock()?;
         let built = self.script("build")?.output()?;
         ensure!(
             built.status.success(),
-            "could not build the {} driver\n{}{}",
+            "failed to build the {} driver\n{}{}",
             self.name(),
             String::from_utf8_lossy(&built.stdout),
             String::from_utf8_lossy(&built.stderr),
@@ -132,7 +137,8 @@ impl Client {
         Ok(())
     }
 
-    /// Whether its driver was built before, or what is missing to build it.
+    /// Checks that the tools to build and run the driver are installed. The error names a missing
+    /// tool.
     pub fn supported(self) -> Result<(), String> {
         let tools: &[&str] = match self {
             Self::Java | Self::ClassicJava | Self::ClassicJava4 => &["java", "mvn"],
@@ -141,21 +147,21 @@ impl Client {
             Self::Node => &["node", "npm"],
             Self::Rust => &["cargo"],
         };
-        // Only what runs it is needed once it is built.
+        // A driver that is already built needs only its runtime, which is the first tool.
         let needed = if self.is_built() { &tools[..1] } else { tools };
         match needed.iter().find(|tool| !is_in_path(tool)) {
-            Some(tool) => Err(format!("no {tool}")),
+            Some(tool) => Err(format!("{tool} is not installed")),
             None => Ok(()),
         }
     }
 
-    /// Whether its driver was built before, so that nothing is needed any more but to run it.
+    /// Returns whether the driver is known to be built, so that the build tools are not needed.
     fn is_built(self) -> bool {
         let built = match self {
             Self::Java => "raftmq-java-driver.jar",
             Self::ClassicJava => "5.3.3/raftmq-classic-java-driver.jar",
             Self::Python => "venv/installed-requirements.txt",
-            // Their builds are quick, or find out themselves.
+            // The other builds are fast, or detect on their own that they are up to date.
             _ => return false,
         };
         paths::client_output(self.folder()).is_ok_and(|out| out.join(built).exists())
@@ -167,9 +173,9 @@ fn is_in_path(tool: &str) -> bool {
     std::env::split_paths(&path).any(|directory| directory.join(tool).is_file())
 }
 
-/// A running driver. Its process is killed when this is dropped.
+/// A running driver process, which is killed on drop.
 pub struct Driver {
-    /// Whose client.
+    /// The client library that the driver wraps.
     pub client: Client,
     process: Child,
     commands: Mutex<ChildStdin>,
@@ -180,21 +186,21 @@ pub struct Driver {
     error_log: PathBuf,
 }
 
-/// What the process has written.
+/// The state shared with the thread that reads the driver's standard output.
 #[derive(Default)]
 struct Output {
-    /// Who waits for an answer, by the number of the command.
+    /// The response channels of pending commands, keyed by sequence number.
     awaited: HashMap<u64, oneshot::Sender<Value>>,
-    /// By client.
+    /// The events, keyed by producer or consumer ID.
     events: HashMap<String, Vec<Value>>,
     event_count: u64,
-    /// Producers and consumers that run, and whether each has to be polled for messages.
+    /// The running producers and consumers, and whether each must be polled for messages.
     running: HashMap<String, bool>,
     has_ended: bool,
 }
 
 impl Output {
-    /// Adds an event of the client `id`; returns its place among them.
+    /// Records an event of the client `id`, and returns its index among that client's events.
     fn note(&mut self, id: &str, mut event: Value) -> usize {
         event["order"] = self.event_count.into();
         event["at_ns"] = monotonic_ns().into();
@@ -206,7 +212,7 @@ impl Output {
 }
 
 impl Driver {
-    /// Starts a process for clients that know `name_server`. Its logs go to `directory`.
+    /// Starts a driver whose clients connect to `name_server`. Its logs are written to `directory`.
     pub fn start(client: Client, name_server: &str, directory: &Path) -> anyhow::Result<Self> {
         std::fs::create_dir_all(directory)?;
         let error_log = directory.join("errors.log");
@@ -235,13 +241,18 @@ impl Driver {
         })
     }
 
-    /// Carries out a command with the client `id`; returns the answer. The root cause of an error is the client's own.
+    /// Executes a command on the client `id` and returns the response. `more` holds the command's
+    /// parameters.
+    ///
+    /// # Errors
+    /// Returns an error if the command times out, the driver exits, or the client reports an error.
+    /// The client's error is the root cause.
     pub async fn ask(&self, what: &str, id: &str, more: Value) -> anyhow::Result<Value> {
         let (sender, answer) = oneshot::channel();
         self.tell(what, id, more, Some(sender))?;
         let answer = timeout(ANSWER_LIMIT, answer).await;
-        let answer = answer.with_context(|| format!("no answer to {what} of {id}"))?;
-        let answer = answer.with_context(|| format!("{what} of {id} ended the process"))?;
+        let answer = answer.with_context(|| format!("command {what} of {id} timed out"))?;
+        let answer = answer.with_context(|| format!("the driver exited during {what} of {id}"))?;
         match answer["error"].as_str() {
             Some(error) => {
                 Err(anyhow::Error::msg(error.to_owned()).context(format!("{what} {id}")))
@@ -267,11 +278,12 @@ impl Driver {
         if let Some(answer) = answer {
             self.output.lock().awaited.insert(seq, answer);
         }
-        // One system call, not one for each piece of the line.
+        // Format the line first, so that it is written with a single system call.
         Ok(self.commands.lock().write_all(format!("{command}\n").as_bytes())?)
     }
 
-    /// Stops all clients whose ids begin so, and forgets their events. Does not wait: some take half a minute.
+    /// Stops all clients whose IDs start with `beginning`, and discards their events. Does not
+    /// wait, because some clients take 30 s to stop.
     pub fn stop_all(&self, beginning: &str) {
         let begins = |id: &String| id.starts_with(beginning);
         let ended: Vec<String> = {
@@ -280,7 +292,7 @@ impl Driver {
             output.running.extract_if(|id, _| begins(id)).map(|(id, _)| id).collect()
         };
         for id in ended {
-            // An error means that the process has ended.
+            // An error means that the driver has already exited.
             let _ = self.tell("stop", &id, json!({}), None);
         }
     }
@@ -304,7 +316,8 @@ impl Driver {
         self.ask("producer", id, command).await.map(drop)
     }
 
-    /// Starts a consumer of one topic: of the usual kind, if `more` names none.
+    /// Starts a consumer of one topic. The consumer has the client's most common type unless `more`
+    /// sets `kind`.
     pub async fn consumer(
         &self,
         id: &str,
@@ -323,7 +336,7 @@ impl Driver {
         self.ask("consumer", id, command).await.map(drop)
     }
 
-    /// Sends messages: several as a batch, if `more` says so.
+    /// Sends messages. Several bodies are sent as a batch if `more` requests it.
     pub async fn send(
         &self,
         producer: &str,
@@ -337,7 +350,7 @@ impl Driver {
         self.ask("send", producer, command).await
     }
 
-    /// Asks a simple consumer for messages, once.
+    /// Performs one receive with a simple consumer and returns the messages.
     pub async fn receive(
         &self,
         id: &str,
@@ -350,7 +363,8 @@ impl Driver {
         Ok(messages)
     }
 
-    /// The same, and acknowledges the messages, each of which becomes an event of the consumer.
+    /// Performs one receive with a simple consumer, records each message as an event, and
+    /// acknowledges it.
     pub async fn take(&self, id: &str, count: usize) -> anyhow::Result<()> {
         let begin_ns = monotonic_ns();
         let messages = self.receive(id, count, INVISIBLE).await?;
@@ -360,7 +374,7 @@ impl Driver {
             message["acked"] = false.into();
             self.ack(id, message)
         });
-        // One that fails does not stop the others.
+        // A failed acknowledgement does not cancel the others.
         join_all(acks).await.into_iter().collect()
     }
 
@@ -370,7 +384,8 @@ impl Driver {
         let (begin, begin_ns) = (Instant::now(), monotonic_ns());
         let acked = loop {
             let acked = self.ask("ack", id, json!({ "handle": handle })).await;
-            // The answer may have been lost, not the request: retried while the receipt handle can be valid.
+            // The request or its response may have been lost, so retry while the receipt handle can
+            // still be valid.
             let is_final = match &acked {
                 Ok(_) => true,
                 Err(error) => is_code(error, Code::InvalidReceiptHandle),
@@ -390,12 +405,14 @@ impl Driver {
         acked.map(drop)
     }
 
-    /// Events of the client `id` so far: what its driver reported, and what a simple consumer took.
+    /// Returns the events of the client `id` so far: the lines that the driver reported, and the
+    /// messages that a simple consumer received.
     pub fn events(&self, id: &str) -> Vec<Value> {
         self.output.lock().events.get(id).cloned().unwrap_or_default()
     }
 
-    /// Waits until there are `count` events. A simple consumer asks for them.
+    /// Waits until the client `id` has at least `count` events, and returns them. A simple consumer
+    /// is polled while waiting.
     pub async fn until_events(&self, id: &str, count: usize) -> anyhow::Result<Vec<Value>> {
         let begin = Instant::now();
         loop {
@@ -410,7 +427,7 @@ impl Driver {
             if begin.elapsed() > EVENT_LIMIT {
                 let events = self.events(id);
                 let some = bodies(&events[..events.len().min(SHOWN)]);
-                bail!("{seen} of {count} events of {id} in {EVENT_LIMIT:?}: {some:?}");
+                bail!("got only {seen} of {count} events from {id} in {EVENT_LIMIT:?}: {some:?}");
             }
             if asks {
                 self.take(id, BATCH).await?;
@@ -422,9 +439,9 @@ impl Driver {
 }
 
 impl Drop for Driver {
-    /// As `kill -9` does.
+    /// Kills the driver with SIGKILL.
     fn drop(&mut self) {
-        // An error means that it has ended.
+        // An error means that the driver has already exited.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
@@ -432,12 +449,12 @@ impl Drop for Driver {
 
 fn listen(written: ChildStdout, output: &Mutex<Output>) {
     for line in BufReader::new(written).lines().map_while(Result::ok) {
-        // Libraries print to standard output, too.
+        // Skip lines that are not JSON, because client libraries also print to standard output.
         let Ok(line) = serde_json::from_str::<Value>(&line) else { continue };
         let mut output = output.lock();
         if let Some(seq) = line["seq"].as_u64() {
             if let Some(sender) = output.awaited.remove(&seq) {
-                // An error means that nobody waits any more.
+                // An error means that the caller is no longer waiting.
                 let _ = sender.send(line);
             }
         } else if let Some(id) = line["id"].as_str().map(str::to_owned) {
@@ -449,19 +466,20 @@ fn listen(written: ChildStdout, output: &Mutex<Output>) {
     output.awaited.clear();
 }
 
-/// The bodies of messages, sorted.
+/// Returns the message bodies, sorted.
 pub fn bodies(messages: &[Value]) -> Vec<&str> {
     let mut bodies = in_turn(messages);
     bodies.sort_unstable();
     bodies
 }
 
-/// The bodies of messages as they came.
+/// Returns the message bodies in arrival order.
 pub fn in_turn(messages: &[Value]) -> Vec<&str> {
     messages.iter().filter_map(|message| message["body"].as_str()).collect()
 }
 
-/// Whether a server refused something with this code. Some clients tell its number, others its name.
+/// Returns whether a server rejected the request with `code`. Some clients report the numeric code
+/// and others its name.
 pub fn is_code(error: &anyhow::Error, code: Code) -> bool {
     let text = error.root_cause().to_string();
     text.contains(code.as_str_name()) || text.contains(&(code as i32).to_string())

@@ -1,10 +1,10 @@
-//! What an application does with an official client under load, as operations of a history.
+//! Workloads that run an official client and convert its activity into history operations.
 //!
-//! Each producer and consumer is a process of its own, and nothing here can tell what certainly had no effect: a send
-//! that was not acknowledged is unknown.
+//! Each producer and consumer runs in a separate process. A client error does not prove that a send
+//! had no effect, so every unacknowledged send has an unknown outcome.
 //!
-//! Of a push consumer nobody knows when it asked, and it acknowledges automatically: its deliveries began at any time since
-//! its start, and the outcome of its acknowledgements is unknown.
+//! A push consumer polls and acknowledges internally. Its receives are therefore recorded as
+//! invoked when the consumer started, and its acknowledgements have an unknown outcome.
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
@@ -22,22 +22,25 @@ use crate::driver::{Client, Driver, in_turn};
 use crate::figures::undelivered;
 use crate::history::{self, Action, Foreign, Kind, Phase, monotonic_ns};
 
-/// From the start of a process to its first message: the slowest runtime, on a busy machine.
+/// The timeout for a producer's first successful send, which allows for the slowest runtime on a
+/// busy machine.
 const START_LIMIT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(200);
-/// Names of the only client of a process.
+/// The client IDs of the single producer or consumer in a driver process.
 const PRODUCER: &str = "producer";
 const CONSUMER: &str = "consumer";
-/// Threads of an application with a simple consumer, and messages that each asks for at once.
+/// The number of concurrent receive loops of a simple consumer.
 const RECEIVERS: usize = 4;
+/// The maximum number of messages per receive.
 const BATCH: usize = 8;
-/// Names of [`Readers`].
+/// The client IDs of the [`Readers`].
 const BROADCAST: &str = "broadcast";
 const ORDERLY: [&str; 2] = ["one", "other"];
-/// For them to get the rest: longer than a lock lasts, with the 20 s after which a member asks for it again.
+/// The timeout for the [`Readers`] to catch up. It exceeds the lifetime of a queue lock plus the 20
+/// s after which a member requests the lock again.
 const READ_LIMIT: Duration = Duration::from_secs(70);
 
-/// Sends at a fixed rate, whether or not earlier messages were acknowledged.
+/// An open-loop producer: it sends at a fixed rate, without waiting for earlier acknowledgements.
 pub struct Producer {
     sender: Sender,
     stop: CancellationToken,
@@ -85,7 +88,8 @@ impl Sender {
 }
 
 impl Producer {
-    /// Starts it. Returns when a first send has succeeded; the producer continues at `rate` messages a second.
+    /// Starts the producer and waits for its first successful send. It then continues in the
+    /// background at `rate` messages per second.
     pub async fn start(
         client: Client,
         directory: &Path,
@@ -102,7 +106,7 @@ impl Producer {
             let failed = sender.sends.lock().last().and_then(|send| send.error.clone());
             ensure!(
                 begin.elapsed() < START_LIMIT,
-                "no {} send succeeds: {failed:?}",
+                "timed out waiting for a successful {} send: {failed:?}",
                 client.name()
             );
             tokio::time::sleep(PAUSE).await;
@@ -113,19 +117,19 @@ impl Producer {
         Ok(Self { sender, stop, sending })
     }
 
-    /// Fails when its process does not run any more.
+    /// Fails if the driver process has exited.
     pub fn ensure_alive(&self) -> anyhow::Result<()> {
         self.sender.driver.ensure_alive()
     }
 
-    /// How many sends were acknowledged in this time up to now.
+    /// Returns the number of sends that were acknowledged within the last `time`.
     pub fn acknowledged_within(&self, time: Duration) -> usize {
         let since_ns = monotonic_ns().saturating_sub(time.as_nanos() as u64);
         let is_acknowledged = |send: &&Foreign| send.phase == Phase::Ok && send.end_ns >= since_ns;
         self.sender.sends.lock().iter().filter(is_acknowledged).count()
     }
 
-    /// Begins no further sends; waits for those under way, and returns what became of each.
+    /// Stops sending, waits for the sends in flight, and returns all sends with their outcomes.
     pub async fn finish(mut self) -> Vec<Foreign> {
         self.stop.cancel();
         while self.sending.join_next().await.is_some() {}
@@ -133,7 +137,7 @@ impl Producer {
     }
 }
 
-/// Consumes until it is dropped.
+/// A consumer that runs until it is dropped.
 pub struct Consumer {
     driver: Arc<Driver>,
     topic: String,
@@ -144,7 +148,7 @@ pub struct Consumer {
 }
 
 impl Consumer {
-    /// Starts it, with a kind of consumer that the client has ([`Client::consumers`]).
+    /// Starts a consumer. `kind` must be one of [`Client::consumers`].
     pub async fn start(
         client: Client,
         kind: &str,
@@ -167,22 +171,23 @@ impl Consumer {
         Ok(Self { driver, topic, group, started_ns, _receivers: receivers })
     }
 
-    /// Fails when its process does not run any more.
+    /// Fails if the driver process has exited.
     pub fn ensure_alive(&self) -> anyhow::Result<()> {
         self.driver.ensure_alive()
     }
 
-    /// Bodies of the messages that have come so far.
+    /// Returns the bodies of the messages received so far.
     pub fn values(&self) -> Vec<String> {
         let events = self.driver.events(CONSUMER);
         in_turn(&events).into_iter().map(str::to_owned).collect()
     }
 
-    /// What it has received and acknowledged so far.
+    /// Returns the receives and acknowledgements so far.
     pub fn operations(&self) -> Vec<Foreign> {
         let mut events = self.driver.events(CONSUMER);
         if self.driver.client == Client::ClassicGo {
-            // It repeats messages after brokers have restarted (docs/clients.md), and calls each delivery the first.
+            // This client redelivers messages after a broker restart (docs/clients.md) and reports
+            // every delivery as attempt 1, so drop the duplicates.
             let mut seen = HashSet::new();
             events.retain(|event| {
                 seen.insert((event["queue"].to_string(), event["offset"].as_u64()))
@@ -193,19 +198,20 @@ impl Consumer {
     }
 }
 
-/// What only classic clients have: a broadcasting consumer, and two members of a group that lock their queues.
+/// Consumers that only remoting clients support: one broadcast consumer, and two orderly consumers
+/// of one group that lock their queues.
 ///
-/// They are not in the history: brokers do not know what the first has read, and the others may repeat a message when a
-/// queue moves.
+/// They are not recorded in the history, because brokers do not track a broadcast consumer's
+/// progress, and orderly consumers may repeat a message after a rebalance.
 pub struct Readers(Arc<Driver>);
 
 impl Readers {
-    /// The consumer groups that must exist.
+    /// Returns the names of the consumer groups that must exist for `topic`.
     pub fn groups(topic: &str) -> [String; 2] {
         ["everybody", "in-order"].map(|name| format!("{topic}-{name}"))
     }
 
-    /// Starts them in the process of a consumer, on its topic.
+    /// Starts the consumers in the driver process of `beside`, on the same topic.
     pub async fn start(beside: &Consumer) -> anyhow::Result<Self> {
         let (driver, topic) = (&beside.driver, &beside.topic);
         let [everybody, in_order] = Self::groups(topic);
@@ -216,7 +222,8 @@ impl Readers {
         Ok(Self(Arc::clone(driver)))
     }
 
-    /// Waits until both groups have all that was acknowledged, and fails if it did not come as it must.
+    /// Waits until both groups have received every acknowledged message. Fails on a duplicate
+    /// broadcast, a skipped offset, or a queue with two concurrent readers.
     pub async fn judge(&self, sends: &[Foreign]) -> anyhow::Result<()> {
         let begin = Instant::now();
         ensure_once(&self.until_read(&[BROADCAST], sends, begin).await?)?;
@@ -237,13 +244,13 @@ impl Readers {
                 events.sort_by_key(|event| event["order"].as_u64());
                 return Ok(events);
             }
-            ensure!(begin.elapsed() < READ_LIMIT, "{lacking} messages never came to {members:?}");
+            ensure!(begin.elapsed() < READ_LIMIT, "{members:?} never received {lacking} messages");
             tokio::time::sleep(PAUSE).await;
         }
     }
 }
 
-/// A broadcasting consumer that lost its offset would begin again.
+/// Fails if a message was broadcast twice, which happens if the consumer loses its offset.
 fn ensure_once(events: &[Value]) -> anyhow::Result<()> {
     let mut seen = HashSet::new();
     for body in in_turn(events) {
@@ -252,19 +259,19 @@ fn ensure_once(events: &[Value]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Members that read in order pass over nothing, and no two hold the lock of a queue.
+/// Fails if orderly consumers skip an offset, or if two of them hold the lock of a queue at once.
 ///
-/// Two that do take turns, and each resumes at its own last position. After a lost commit, a member that gets a queue back
-/// does that, too, but not three times in a row.
+/// Two concurrent lock holders alternate, and each resumes from its own last offset. A member that
+/// regains a queue after a lost offset commit does the same, but not three times in a row.
 pub fn ensure_one_reader(events: &[Value]) -> anyhow::Result<()> {
     let mut queues: HashMap<&str, (&str, u64, u32)> = HashMap::new();
     let mut stopped_at = HashMap::new();
     for event in events {
-        let member = event["id"].as_str().context("no member")?;
-        let queue = event["queue"].as_str().context("no queue")?;
-        let offset = event["offset"].as_u64().context("no offset")?;
+        let member = event["id"].as_str().context("the event has no client ID")?;
+        let queue = event["queue"].as_str().context("the event has no queue")?;
+        let offset = event["offset"].as_u64().context("the event has no offset")?;
         let (reader, unread, turns) = queues.entry(queue).or_insert((member, 0, 0));
-        ensure!(offset <= *unread, "{queue}: {offset} came before {unread}");
+        ensure!(offset <= *unread, "{queue}: offset {offset} was delivered before {unread}");
         *unread = (offset + 1).max(*unread);
         let goes_on = stopped_at.insert((queue, member), offset + 1) == Some(offset);
         if *reader != member {
@@ -276,7 +283,7 @@ pub fn ensure_one_reader(events: &[Value]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// One delivery and its acknowledgement, as an event of a driver tells them.
+/// Converts a driver event into a receive operation and its acknowledgement.
 fn received(topic: &str, group: &str, started_ns: u64, event: &Value) -> [Foreign; 2] {
     let (topic, group) = (topic.to_owned(), group.to_owned());
     let text = |name: &str| event[name].as_str().unwrap_or_default().to_owned();
@@ -319,7 +326,7 @@ fn received(topic: &str, group: &str, started_ns: u64, event: &Value) -> [Foreig
     [received, acknowledged]
 }
 
-/// Keeps receiving, whatever happens to the brokers.
+/// Receives and acknowledges messages until the driver exits, retrying after errors.
 async fn receive(driver: Arc<Driver>) {
     while driver.ensure_alive().is_ok() {
         if driver.take(CONSUMER, BATCH).await.is_err() {
@@ -332,7 +339,8 @@ async fn receive(driver: Arc<Driver>) {
 mod tests {
     use super::*;
 
-    /// `a0 b1`: member a reads offset 0, then member b reads offset 1.
+    /// Parses a list of reads into events. `a0 b1` means that member `a` reads offset 0 and then
+    /// member `b` reads offset 1.
     fn read(turns: &str) -> Vec<Value> {
         let event = |turn: &str| {
             let (id, body) = turn.split_at(1);

@@ -1,32 +1,36 @@
-//! What faults did to the messages of an official client.
+//! Per-fault statistics on the messages of an official client.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use crate::cluster::Stored;
 use crate::history::{Action, Foreign, Phase};
 
-/// Sends and deliveries count for a fault from this time before it: what was just acknowledged may not be safe yet.
+/// Operations that complete up to this long before a fault are attributed to it, because a recently
+/// acknowledged message may not be durable yet.
 const BEFORE_NS: u64 = 3_000_000_000;
 
-/// What one fault did, in all its repetitions.
+/// The impact of one type of fault, accumulated over all its occurrences.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Figures {
-    /// Longest time without an acknowledged send of each repetition.
+    /// The longest time without an acknowledged send for each occurrence, in milliseconds.
     pub gaps_ms: Vec<u64>,
-    /// How many sends were acknowledged.
+    /// The number of acknowledged sends.
     pub acknowledged: usize,
-    /// Messages that were acknowledged, and are not stored at the end, or were never delivered.
+    /// The acknowledged messages that are not stored at the end or were never delivered.
     pub lost: Vec<String>,
-    /// Sends that failed after the client's own retries. Their messages may be stored.
+    /// The number of sends that failed after the client's retries. Their messages may still be
+    /// stored.
     pub failed: usize,
-    /// Messages that are stored more than once.
+    /// The messages that are stored more than once.
     pub stored_twice: Vec<String>,
-    /// Deliveries of messages that had been delivered before.
+    /// The number of redeliveries.
     pub delivered_again: usize,
 }
 
-/// `begun` says when each fault began, in order, and `end_ns` when the last one was over, by the monotonic clock.
-/// `received` is from [`Consumer::operations`](crate::driver_load::Consumer::operations).
+/// Returns the statistics for each fault name.
+///
+/// `begun` lists the name and start time of each fault in order, and `end_ns` is the end of the
+/// last fault, both on the monotonic clock. `received` is the result of `Consumer::operations`.
 pub fn by_fault(
     begun: &[(&'static str, u64)],
     end_ns: u64,
@@ -82,7 +86,7 @@ pub fn by_fault(
     all
 }
 
-/// Messages that were acknowledged, and are not among the `values` that a consumer got.
+/// Returns the acknowledged messages that are not among the received `values`.
 pub fn undelivered<'a>(sends: &'a [Foreign], values: &[String]) -> Vec<&'a str> {
     let delivered: HashSet<&str> = values.iter().map(String::as_str).collect();
     let acknowledged = sends.iter().filter(|send| send.phase == Phase::Ok);
@@ -132,7 +136,7 @@ mod tests {
     fn what_happens_around_a_fault_counts_for_it() {
         let second = 1_000_000_000;
         let begun = [("none", 0), ("kill", 20 * second), ("kill", 40 * second)];
-        // The second is acknowledged just before the first kill, and then gone.
+        // "b" is acknowledged just before the first kill, and is then lost.
         let sends = [
             send(1_000, "a", Phase::Ok),
             send(18_000, "b", Phase::Ok),

@@ -1,21 +1,28 @@
-//! Runs a RaftMQ cluster as real processes, loads it, breaks it, and judges.
+//! Jepsen-style fault injection tests for RaftMQ.
 //!
-//! - [`cluster`]: starts, kills and asks the processes of the `raftmq` binary.
-//! - [`net`], [`disk`]: what the processes stand on, where it can be broken.
-//! - [`fault`]: what is broken. [`drill`]: when, and what must hold then.
-//! - [`load`]: what applications do meanwhile.
-//! - [`history`]: what was done and seen, one line each.
-//! - [`check`]: pure functions from histories to findings.
-//! - [`report`]: a run for people and for machines.
-//! - [`selftest`]: shows that bugs are caught. [`probe`]: what the machine allows.
-//! - [`compare`]: the same load and faults for RaftMQ and for [`rocketmq`], side by side.
-//! - [`driver`]: official clients, whose drivers under `clients/` carry out commands; [`driver_load`]: the same under
-//!   load; [`figures`]: what faults did to their messages.
+//! A *drill* starts a cluster of real processes, runs workloads against it, injects faults, and
+//! records every operation in a history. Checkers then search the history for violations.
 //!
-//! Invariants: every wait is bounded; every process that was started is killed when its owner is
-//! dropped, by its own id; a judgement depends on histories only, never on the running cluster.
+//! - [`cluster`] starts, kills and queries the processes of the `raftmq` binary.
+//! - [`net`] and [`disk`] provide networks and file systems that can be made to fail.
+//! - [`fault`] is the nemesis: it injects and heals faults.
+//! - [`drill`] combines a fault schedule with workloads and expectations.
+//! - [`load`] contains the workloads, which simulate applications.
+//! - [`history`] records operations and observations, one JSON line per event.
+//! - [`check`] contains the checkers, which are pure functions from a history to findings.
+//! - [`report`] writes the result of a run as HTML, Markdown and JSON.
+//! - [`selftest`] verifies that the drills detect injected bugs.
+//! - [`probe`] detects which drill requirements the machine meets.
+//! - [`compare`] runs the same workload and faults against RaftMQ and [`rocketmq`].
+//! - [`driver`] controls the official clients through the driver programs in `clients/`.
+//!   [`driver_load`] runs workloads with them, and [`figures`] computes per-fault statistics.
 //!
-//! Not here: any code of the server. The binary is a black box, reached as operators reach it.
+//! # Invariants
+//!
+//! - Every wait has a timeout.
+//! - Every child process is killed, by its process ID, when its owner is dropped.
+//! - Checkers read only the history, never the running cluster.
+//! - The server is a black box: the harness uses the same interfaces as an operator.
 
 pub mod check;
 pub mod cluster;

@@ -1,7 +1,7 @@
-//! `chaos`: failure drills against a cluster of real processes.
+//! The `chaos` command, which runs fault injection drills against a cluster of real processes.
 //!
-//! Exit codes: 0 everything passed, 1 something failed, 2 not known (a fault had no effect, the
-//! machine lacks what a drill needs, the harness itself failed).
+//! The exit code is 0 if everything passed, 1 if a check failed, and 2 if the result is unknown (a
+//! fault had no effect, the machine does not meet a drill's requirements, or the harness failed).
 
 mod command;
 
@@ -26,8 +26,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Ctrl-C and SIGTERM end the run in an orderly way: dropping it ends every process that it started,
-/// and takes away networks and file systems.
+/// Runs the command until it completes or SIGINT or SIGTERM arrives. On a signal, dropping the
+/// future kills all child processes and removes the run's networks and file systems.
 async fn until_stopped(cli: command::Cli) -> anyhow::Result<Verdict> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;

@@ -1,24 +1,26 @@
-//! Names that say which process made a thing, so that a later run can tell leftovers from its
-//! neighbours' things.
+//! Owner IDs, which are embedded in resource names so that a run can distinguish leftovers of dead
+//! processes from the resources of concurrent runs.
 //!
-//! A mark is `<process id>-<start time of the process, in ticks since boot>`: a process id that was
-//! taken again does not make a leftover look alive.
+//! An owner ID is `<process ID>-<process start time in ticks since boot>`. The start time prevents
+//! a reused process ID from making a leftover appear to be in use.
 
 use std::path::Path;
 
 use anyhow::Context;
 
-/// Field 22 of `/proc/<pid>/stat` is the start time; this many follow the name of the program.
+/// The index of the start time (field 22 of `/proc/<pid>/stat`) among the fields that follow the
+/// program name.
 const START_AFTER_NAME: usize = 19;
 
-/// The mark of this process.
+/// Returns the owner ID of this process.
 pub(crate) fn mark() -> anyhow::Result<String> {
     let pid = std::process::id().to_string();
-    let start = start_ticks(&pid).context("could not read when this process started")?;
+    let start = start_ticks(&pid).context("failed to read the start time of this process")?;
     Ok(format!("{pid}-{start}"))
 }
 
-/// Whether the process with this mark runs. What is not a mark counts as alive: leave it alone.
+/// Returns whether the process with this owner ID is running. A malformed ID counts as alive, so
+/// that unrelated resources are never removed.
 pub(crate) fn is_alive(mark: &str) -> bool {
     match mark.split_once('-') {
         Some((pid, start)) if is_number(pid) && is_number(start) => {
@@ -28,7 +30,7 @@ pub(crate) fn is_alive(mark: &str) -> bool {
     }
 }
 
-/// The mark in `<anything>.<mark>.<extension>`.
+/// Extracts the owner ID from a file name of the form `<anything>.<owner ID>.<extension>`.
 pub(crate) fn mark_in<'a>(file_name: &'a str, extension: &str) -> Option<&'a str> {
     let stem = file_name.strip_suffix(extension)?.strip_suffix('.')?;
     let (_, mark) = stem.rsplit_once('.')?;
@@ -40,24 +42,24 @@ fn is_number(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// Removes files of a directory that carry the mark of a process that is gone.
+/// Removes the files in `directory` that have this extension and whose owner has exited.
 pub(crate) fn remove_orphans(directory: &Path, extension: &str) {
     for item in std::fs::read_dir(directory).into_iter().flatten().flatten() {
         let name = item.file_name().to_string_lossy().into_owned();
         let is_orphan = mark_in(&name, extension).is_some_and(|mark| !is_alive(mark));
         if is_orphan {
-            // Another run may have been faster.
+            // A concurrent run may have removed the file already.
             let _removed = std::fs::remove_file(item.path());
         }
     }
 }
 
-/// `None` when no such process runs.
+/// Returns the start time of a process in ticks since boot, or `None` if it is not running.
 fn start_ticks(pid: &str) -> Option<String> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name is in parentheses and may contain anything.
+    // The program name is in parentheses and may contain any character.
     let (_, fields) = stat.rsplit_once(')')?;
-    // A process that has ended and that nobody has asked about yet makes nothing any more.
+    // A zombie or dead process no longer uses its resources.
     let has_ended = fields.trim_start().starts_with(['Z', 'X']);
     if has_ended {
         return None;
@@ -76,7 +78,7 @@ mod tests {
         assert_eq!(mark_in(&name, "volume"), Some(own.as_str()));
         assert!(is_alive(&own));
         let (pid, _) = own.split_once('-').unwrap();
-        assert!(!is_alive(&format!("{pid}-1")), "another process had this id before");
+        assert!(!is_alive(&format!("{pid}-1")), "an earlier process with this ID must be dead");
         for foreign in ["a.volume", "a.1.volume", "a.x-1.volume", "a.1-2.control", "1-2.volume"] {
             assert_eq!(mark_in(foreign, "volume"), None, "{foreign}");
         }

@@ -1,4 +1,5 @@
-//! Where the binary, the drivers and the results lie: everything inside Cargo's target directory.
+//! Locates the server binary, the client drivers and the output directories, by default inside
+//! Cargo's target directory.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,8 +7,8 @@ use std::sync::OnceLock;
 
 use anyhow::{Context, ensure};
 
-/// Cargo's target directory, which this program or test lies in. A program that was installed
-/// elsewhere has a directory for temporary files instead.
+/// Returns the Cargo target directory that contains the current executable. Falls back to a
+/// temporary directory if the executable was installed elsewhere.
 pub fn target() -> anyhow::Result<PathBuf> {
     let own = std::env::current_exe()?;
     let target = own.ancestors().find(|directory| directory.join("CACHEDIR.TAG").exists());
@@ -16,12 +17,13 @@ pub fn target() -> anyhow::Result<PathBuf> {
     Ok(target)
 }
 
-/// Where the driver is built.
+/// Returns the build directory of a client driver.
 pub fn client_output(client: &str) -> anyhow::Result<PathBuf> {
     Ok(target()?.join("clients").join(client))
 }
 
-/// An empty directory for the data and logs of one run. It stays afterwards, to be looked into.
+/// Creates an empty directory for the data and logs of one run. The directory is kept after the run
+/// for inspection.
 pub fn scratch(name: &str) -> anyhow::Result<PathBuf> {
     let directory = target()?.join("chaos").join(name);
     if directory.exists() {
@@ -31,17 +33,18 @@ pub fn scratch(name: &str) -> anyhow::Result<PathBuf> {
     Ok(directory)
 }
 
-/// The `raftmq` binary: `RAFTMQ_BIN`, the one beside `chaos`, or the one of this checkout, up to date.
+/// Returns the path of the `raftmq` binary: `RAFTMQ_BIN` if set, otherwise the binary next to
+/// `chaos`. In tests, the first call builds the binary from this checkout.
 pub fn binary() -> anyhow::Result<&'static Path> {
     static BINARY: OnceLock<Result<PathBuf, String>> = OnceLock::new();
     let found = BINARY.get_or_init(|| find_binary().map_err(|error| format!("{error:#}")));
     found.as_deref().map_err(|error| anyhow::Error::msg(error.clone()))
 }
 
-/// The `raftmq` binary of an earlier version: `RAFTMQ_OLD`.
+/// Returns the path of an earlier release of the `raftmq` binary, from `RAFTMQ_OLD`.
 pub fn older_binary() -> anyhow::Result<PathBuf> {
     let path = PathBuf::from(std::env::var_os("RAFTMQ_OLD").context("RAFTMQ_OLD is not set")?);
-    ensure!(path.is_file(), "RAFTMQ_OLD names no file: {}", path.display());
+    ensure!(path.is_file(), "RAFTMQ_OLD is not a file: {}", path.display());
     Ok(path)
 }
 
@@ -53,12 +56,13 @@ fn find_binary() -> anyhow::Result<PathBuf> {
     if own.file_name().is_some_and(|name| name == "chaos") {
         return Ok(own.with_file_name("raftmq"));
     }
-    // Tests may be run alone, after a change of the broker. Selecting a test of the workspace gives
-    // dependencies the features they have in `cargo test --workspace`, so nothing is compiled twice.
+    // A test may run alone after the broker changed, so rebuild the binary. Selecting a workspace
+    // test gives dependencies the same features as `cargo test --workspace`, which avoids
+    // recompiling them.
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut build = Command::new(cargo);
-    // Cargo sets these for a test, to the values of its crate. With them, it would run the build script of ring again, and
-    // compile all that depends on ring.
+    // Cargo sets these variables for the running test's crate. Inheriting them would rerun the
+    // build script of `ring` and recompile everything that depends on it.
     for (name, _) in std::env::vars_os() {
         if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|it| name.to_string_lossy().starts_with(it))
         {
@@ -70,7 +74,7 @@ fn find_binary() -> anyhow::Result<PathBuf> {
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .env("CARGO_TARGET_DIR", target()?)
         .status()
-        .context("could not run cargo")?;
-    ensure!(built.success(), "cargo could not build raftmq: {built}");
+        .context("failed to run cargo")?;
+    ensure!(built.success(), "failed to build raftmq with cargo: {built}");
     Ok(target()?.join("debug/raftmq"))
 }

@@ -1,4 +1,4 @@
-//! Where a server runs: its address, its directory, and what stands around its process.
+//! The address, data directory and environment of a server process.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -6,24 +6,26 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::net::Front;
 
-/// Where one server runs.
+/// The environment in which one server runs.
 #[derive(Clone, Debug)]
 pub struct ServerSite {
-    /// The address it listens on and tells others. No other server has it, so that all have the same ports.
+    /// The address that the server listens on and advertises. It is unique, so all servers can use
+    /// the same port numbers.
     pub host: Ipv4Addr,
-    /// Added to its environment.
+    /// Additional environment variables for the server process.
     pub environment: Vec<(String, String)>,
-    /// Where its data lie.
+    /// The data directory of the server.
     pub data_directory: PathBuf,
-    /// Where others reach it through forwarders: what these are.
+    /// The proxies through which other hosts reach the server, or `None` for direct connections.
     pub front: Option<Front>,
 }
 
 impl ServerSite {
-    /// On an address in 127.0.0.0/8 that no other server has, with its data in `directory`.
+    /// Returns a site with a unique address in 127.0.0.0/8 and the data directory `directory/name`.
     pub fn loopback(directory: &Path, name: &str) -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
-        // Tests run in several processes at once. The last address of all is no server's.
+        // The process ID separates concurrent test processes. The last octet is never 255, which
+        // avoids the broadcast address.
         let number =
             ((std::process::id() % (1 << 14)) << 8) | (NEXT.fetch_add(1, Ordering::Relaxed) % 255);
         Self {
@@ -34,7 +36,7 @@ impl ServerSite {
         }
     }
 
-    /// The port under which others reach a port that it listens on.
+    /// Returns the port that other hosts connect to in order to reach the listening port `port`.
     pub(crate) fn public_port(&self, port: u16) -> anyhow::Result<u16> {
         self.front.as_ref().map_or(Ok(port), |front| front.open(self.host, port))
     }

@@ -1,4 +1,4 @@
-//! What this machine allows.
+//! Detects which drill requirements this machine meets.
 
 use serde::Serialize;
 
@@ -8,18 +8,18 @@ use crate::drill::Need;
 use crate::driver::Client;
 use crate::paths;
 
-/// One thing that drills can need.
+/// The result of probing one drill requirement.
 #[derive(Clone, Debug, Serialize)]
 pub struct Probed {
-    /// Its name.
+    /// The name of the requirement.
     pub name: &'static str,
-    /// What it is for.
+    /// A description of the requirement and the faults that it enables.
     pub about: &'static str,
-    /// Absent: it is there. Otherwise what is missing.
+    /// The reason why the requirement is not met, or `None` if it is met.
     pub missing: Option<String>,
 }
 
-/// Tries everything that drills can need.
+/// Probes the network, volume, shim and client requirements.
 pub fn probe() -> Vec<Probed> {
     let clients = Client::GRPC.into_iter().chain(Client::CLASSIC).map(Need::Client);
     let needs = [Need::Network, Need::Volumes, Need::Shim].into_iter().chain(clients);
@@ -28,23 +28,23 @@ pub fn probe() -> Vec<Probed> {
 
 fn probe_for(need: Need) -> Probed {
     let (about, result) = match need {
-        // It needs nothing.
-        Need::Network => ("links between hosts: partitions, bad links", Ok(())),
-        Need::Volumes => ("a file system for each broker: power cuts", volume::supported()),
+        // Network faults have no prerequisites.
+        Need::Network => ("links between hosts: partitions, degraded links", Ok(())),
+        Need::Volumes => ("a file system per broker: power loss", volume::supported()),
         Need::Shim => (
-            "a library before the C library: sick disks, wrong clocks",
+            "a preloaded libc shim: disk faults, clock skew",
             Shim::create().map(drop).map_err(|error| format!("{error:#}")),
         ),
         Need::Client(client) => ("an official client", client.supported()),
         Need::Older => (
-            "the program of an earlier version: upgrades",
+            "the binary of an earlier release: upgrades",
             paths::older_binary().map(drop).map_err(|error| format!("{error:#}")),
         ),
     };
     Probed { name: need.name(), about, missing: result.err() }
 }
 
-/// What is missing for these needs, in one sentence.
+/// Returns a one-line description of the unmet requirements, or `None` if all are met.
 pub fn missing(needs: &[Need]) -> Option<String> {
     let lacks = |need: &Need| {
         let Probed { name, missing, .. } = probe_for(*need);

@@ -1,4 +1,4 @@
-//! One child process whose output goes to files. It is killed when this is dropped.
+//! A child process that writes its output to files and is killed on drop.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -9,11 +9,11 @@ use anyhow::{Context, ensure};
 
 use crate::Unmet;
 
-/// Lines of a log that an error shows.
+/// The number of trailing log lines included in an error.
 const TAIL_LINES: usize = 30;
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// A child process. Its standard input stays open, empty, until it ends.
+/// A child process. Its standard input stays open, with no data, until it exits.
 pub struct Process {
     name: String,
     child: Child,
@@ -22,7 +22,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts `command`; what it prints is appended to `<name>.out` and `<name>.err`.
+    /// Spawns `command` and appends its output to `<name>.out` and `<name>.err` in `directory`.
     pub fn start(name: &str, directory: &Path, mut command: Command) -> anyhow::Result<Self> {
         let stdout = directory.join(format!("{name}.out"));
         let stderr = directory.join(format!("{name}.err"));
@@ -32,35 +32,36 @@ impl Process {
             .stdout(append(&stdout)?)
             .stderr(append(&stderr)?)
             .spawn()
-            .with_context(|| format!("could not start {name}: {command:?}"))?;
+            .with_context(|| format!("failed to start {name}: {command:?}"))?;
         Ok(Self { name: name.to_owned(), child, stdout, stderr })
     }
 
-    /// Everything it printed so far, and what its predecessors of the same name printed.
+    /// Returns the standard output so far, including the output of earlier processes with the same
+    /// name.
     pub fn stdout(&self) -> anyhow::Result<String> {
         Ok(std::fs::read_to_string(&self.stdout)?)
     }
 
-    /// `None` while it runs.
+    /// Returns the exit status, or `None` if the process is still running.
     pub fn exit_status(&mut self) -> anyhow::Result<Option<ExitStatus>> {
         Ok(self.child.try_wait()?)
     }
 
-    /// SIGKILL. Returns once the process is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) -> anyhow::Result<()> {
         self.child.kill()?;
         self.child.wait()?;
         Ok(())
     }
 
-    /// Sends SIGKILL to all of them at once, and waits until they have ended.
+    /// Sends SIGKILL to all `processes` first, and then waits for them to exit.
     pub fn kill_all(processes: impl Iterator<Item = Self>) -> anyhow::Result<()> {
         let mut processes: Vec<Self> = processes.collect();
-        // Dropping them waits for their end.
+        // `Drop` waits for each process to exit.
         processes.iter_mut().try_for_each(|process| Ok(process.child.kill()?))
     }
 
-    /// SIGTERM.
+    /// Sends SIGTERM unless the process has already exited.
     pub fn terminate(&mut self) -> anyhow::Result<()> {
         if self.exit_status()?.is_none() {
             self.signal("TERM")?;
@@ -68,28 +69,28 @@ impl Process {
         Ok(())
     }
 
-    /// A signal by its name, without `SIG`.
+    /// Sends a signal, given by its name without the `SIG` prefix.
     pub fn signal(&self, name: &str) -> anyhow::Result<()> {
-        // Not yet waited for, so the id cannot belong to another process.
+        // The child has not been reaped, so its process ID cannot have been reused.
         let pid = self.pid().to_string();
         let sent = Command::new("kill").args([&format!("-{name}"), &pid]).status()?;
-        ensure!(sent.success(), "could not send {name} to {}: {sent}", self.name);
+        ensure!(sent.success(), "failed to send {name} to {}: {sent}", self.name);
         Ok(())
     }
 
-    /// Its process id.
+    /// Returns the process ID.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Waits until the process exits on its own.
+    /// Waits for the process to exit, and fails with [`Unmet::Late`] after `limit`.
     pub async fn ended(&mut self, limit: Duration) -> anyhow::Result<ExitStatus> {
         let begin = Instant::now();
         loop {
             match self.exit_status()? {
                 Some(status) => return Ok(status),
                 None if begin.elapsed() > limit => {
-                    let text = format!("waited {limit:?} for the end of {}", self.name);
+                    let text = format!("timed out after {limit:?} waiting for {} to exit", self.name);
                     return Err(Unmet::Late(text).into());
                 }
                 None => tokio::time::sleep(PAUSE).await,
@@ -97,7 +98,7 @@ impl Process {
         }
     }
 
-    /// The end of its log, with where the rest is.
+    /// Returns the last lines of the standard error log, preceded by the path of the log file.
     pub fn log_tail(&self) -> String {
         let log = std::fs::read(&self.stderr).unwrap_or_default();
         let log = String::from_utf8_lossy(&log);
@@ -107,7 +108,7 @@ impl Process {
     }
 }
 
-/// Whether the kernel says that a process is stopped (SIGSTOP).
+/// Returns whether the kernel reports the process as stopped (SIGSTOP).
 pub(crate) fn is_stopped(pid: u32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     status.lines().any(|line| line.starts_with("State:") && line.contains("T (stopped)"))
@@ -115,7 +116,7 @@ pub(crate) fn is_stopped(pid: u32) -> bool {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // It may have ended already; there is nobody to tell anything else.
+        // The process may have exited already, and `drop` cannot report other errors.
         let _killed = self.kill();
     }
 }

@@ -1,8 +1,9 @@
-//! Shows that the harness catches bugs: each planted bug of the product must fail its drill.
+//! Verifies that the harness detects bugs: each bug injected into the server must fail its drill.
 //!
-//! A checker that passes everything fails here. Needs a `raftmq` that was built with planted bugs
-//! (`chaos-tests/planted-bugs.sh chaos`); the table in `docs/planted-bugs.md` names the drill that should catch each, and the checkers
-//! that count: others may fail on a busy machine without the bug.
+//! This exposes a checker that passes everything. It requires a `raftmq` binary built with the
+//! injected bugs (`chaos-tests/planted-bugs.sh chaos`). The table in `docs/planted-bugs.md` lists
+//! the drill and the checkers that should detect each bug. Failures of other checkers do not count,
+//! because they can occur on a busy machine without the bug.
 
 use std::path::Path;
 use std::time::Instant;
@@ -14,21 +15,23 @@ use crate::check::{Finding, Verdict};
 use crate::drill::{self, Drill, Options};
 use crate::{Shard, probe};
 
-/// Tells a process of the product which bug it has.
+/// The environment variable that selects the injected bug in a server process.
 const VARIABLE: &str = "RAFTMQ_PLANTED_BUG";
 
 const TABLE: &str = include_str!("../../docs/planted-bugs.md");
 
-/// A row of the table.
+/// An injected bug, parsed from a row of the table.
 struct Bug {
     name: &'static str,
     drill: &'static str,
-    /// Any of these catches it.
+    /// The checkers whose failure counts as detecting the bug.
     checkers: Vec<&'static str>,
 }
 
-/// Runs the drill of each bug until it fails, with at most `attempts` seeds, `jobs` bugs at a time, and prints what came
-/// of it. Returns for each bug whether it was caught, in the order of completion.
+/// Runs the drill of each selected bug with up to `attempts` seeds until the bug is detected, and
+/// prints the result. Up to `jobs` bugs are tested concurrently.
+///
+/// Returns whether each bug was detected, in completion order.
 pub async fn run(
     runs: &Path,
     only: &[String],
@@ -39,7 +42,7 @@ pub async fn run(
 ) -> anyhow::Result<Vec<bool>> {
     ensure!(
         drill::subject()?.contains("planted bugs"),
-        "this raftmq has no planted bugs; `chaos-tests/planted-bugs.sh chaos` builds one that has"
+        "this raftmq binary has no injected bugs; use `chaos-tests/planted-bugs.sh chaos`"
     );
     let wanted = |bug: &Bug| only.is_empty() || only.iter().any(|name| name == bug.name);
     stream::iter(shard.select(bugs().filter(wanted)))
@@ -57,7 +60,8 @@ pub async fn run(
         .await
 }
 
-/// Rows are `name`, what is wrong, what it breaks, `drill`, checkers.
+/// Parses the table, whose columns are the name, the defect, the broken guarantee, the drill and
+/// the checkers.
 fn bugs() -> impl Iterator<Item = Bug> {
     TABLE.lines().filter_map(|line| {
         let (name, rest) = line.strip_prefix("| `")?.split_once('`')?;
@@ -67,7 +71,8 @@ fn bugs() -> impl Iterator<Item = Bug> {
     })
 }
 
-/// What caught a bug, or why nothing did.
+/// Runs the drill of one bug. The inner result is the violation that detected the bug, or the
+/// reason why it went undetected.
 async fn catch(
     runs: &Path,
     bug: &Bug,
@@ -75,11 +80,11 @@ async fn catch(
     seed: u64,
 ) -> anyhow::Result<Result<String, String>> {
     let drill = drill::find(bug.drill)
-        .with_context(|| format!("bug {} names the drill {}", bug.name, bug.drill))?;
+        .with_context(|| format!("bug {} refers to unknown drill {}", bug.name, bug.drill))?;
     // Some bugs only make the group unavailable for a while, which the latency limits detect.
     let drill = Drill { benchmark: true, ..drill };
     if let Some(missing) = probe::missing(drill.needs) {
-        return Ok(Err(format!("this machine lacks {missing}")));
+        return Ok(Err(format!("unmet requirement: {missing}")));
     }
     let mut note = String::new();
     for seed in seed..seed + attempts {
@@ -98,10 +103,11 @@ async fn catch(
                     return Ok(Ok(format!("{checker}: {text}")));
                 }
                 let others: Vec<&str> = others.iter().map(|it| it.checker.as_str()).collect();
-                format!("the drill's verdict was {:?}, failed are {others:?}", run.verdict)
+                format!("the verdict was {:?}; other failed checkers: {others:?}", run.verdict)
             }
-            // A cluster that does not even start has been caught too, but by nothing that counts.
-            Err(error) => format!("the drill could not be run: {error:#}"),
+            // A cluster that fails to start does not count, because no listed checker detected the
+            // bug.
+            Err(error) => format!("failed to run the drill: {error:#}"),
         };
     }
     Ok(Err(note))

@@ -5,7 +5,7 @@ use std::str::FromStr;
 /// One of `count` disjoint parts of a list. It is parsed from `K/N`, such as `2/4`.
 #[derive(Clone, Copy)]
 pub struct Shard {
-    /// From 1 to `count`.
+    /// The 1-based shard number, at most `count`.
     number: usize,
     count: usize,
 }

@@ -1,27 +1,28 @@
-//! Bounded waiting, and what it means when something does not come.
+//! Polling with a timeout, and the error type that distinguishes cluster failures from harness
+//! errors.
 
 use std::time::{Duration, Instant};
 
-/// The cluster did not do what it must: a finding. Every other error is the harness's own, after which
-/// nothing is known.
+/// An error showing that the cluster broke a guarantee, which fails the drill. Any other error is a
+/// harness error and makes the verdict unknown.
 #[derive(Debug, thiserror::Error)]
 pub enum Unmet {
-    /// Something was seen that must not be.
+    /// The harness observed a state that must never occur.
     #[error("{0}")]
     Wrong(String),
-    /// Something did not come in time.
+    /// An expected state was not reached before the timeout.
     #[error("{0}")]
     Late(String),
 }
 
 impl Unmet {
-    /// What an error says of the cluster.
+    /// Returns the first `Unmet` in the cause chain of `error`, if any.
     pub fn find(error: &anyhow::Error) -> Option<&Self> {
         error.chain().find_map(|cause| cause.downcast_ref())
     }
 }
 
-/// Returns [`Unmet::Wrong`] with this text unless the condition holds.
+/// Returns early with [`Unmet::Wrong`] and the formatted message unless the condition holds.
 macro_rules! must {
     ($holds:expr, $($text:tt)+) => {
         let holds: bool = $holds;
@@ -40,9 +41,11 @@ pub fn report_measurement(name: &str, value: u128) {
 
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Asks `attempt` until it gives a value; `what` says in the error what did not come in time.
+/// Polls `attempt` every 50 ms until it succeeds, and returns its value.
 ///
-/// An error of `attempt` means "not yet", the last one is part of the final error, an [`Unmet::Late`].
+/// # Errors
+/// Returns [`Unmet::Late`] if `attempt` still fails after `limit`. The message includes `what`,
+/// which describes the awaited condition, and the last error.
 pub async fn until<T>(
     what: &str,
     limit: Duration,
@@ -53,7 +56,7 @@ pub async fn until<T>(
         match attempt().await {
             Ok(value) => return Ok(value),
             Err(error) if begin.elapsed() > limit => {
-                let text = format!("waited {limit:?} for {what}: {error:#}");
+                let text = format!("timed out after {limit:?} waiting for {what}: {error:#}");
                 return Err(Unmet::Late(text).into());
             }
             Err(_) => tokio::time::sleep(PAUSE).await,

@@ -1,4 +1,5 @@
-//! What operators are told of a full disk. Needs root for a disk that can be filled, and says so where it is skipped.
+//! Tests the diagnostics and recovery of a broker whose disk fills up. Creating the volume needs
+//! root; without root, the test prints a notice and is skipped.
 
 #![allow(missing_docs, clippy::unwrap_used)]
 
@@ -14,12 +15,13 @@ use raftmq_chaos_tests::{paths, until};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// What operators are told when the disk of a broker is down to its reserve.
+/// Fills the disk down to its reserve and then completely, checks the diagnostics at each step, and
+/// frees the space.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_disk_is_why_a_topic_takes_no_messages() {
     if let Err(missing) = volume::supported() {
-        // Past the capture of the test harness.
-        return writeln!(std::io::stderr(), "SKIPPED, proves nothing: {missing}").unwrap();
+        // Write to stderr directly to bypass the output capture of the test harness.
+        return writeln!(std::io::stderr(), "SKIPPED, nothing was tested: {missing}").unwrap();
     }
     let directory = paths::scratch("disk-full-broker").unwrap();
     let volume = Volume::create(&directory, "broker.disk", 512 << 20).unwrap();
@@ -40,9 +42,9 @@ async fn a_full_disk_is_why_a_topic_takes_no_messages() {
             command.args(arguments).args(["--admin", &admin, "--endpoint", &endpoint]).output();
         String::from_utf8_lossy(&output.unwrap().stdout).into_owned()
     };
-    // The reserve of so small a disk is a quarter of it.
+    // On a disk this small, the reserve is a quarter of the capacity.
     volume.fill(100 << 20).unwrap();
-    until("the broker to refuse messages", PATIENCE, async || {
+    until("the broker to reject messages", PATIENCE, async || {
         let told = raftmq(&["why", "not-writable", "topic"]);
         ensure!(told.starts_with("no message is taken: the disk of node 1"), "{told}");
         Ok(())
@@ -53,26 +55,27 @@ async fn a_full_disk_is_why_a_topic_takes_no_messages() {
     assert!(told.contains("the disk of broker-a-1 (") && told.contains("is nearly full"), "{told}");
 
     let more_topics = async {
-        // The first ones still fit into the last block of the log.
+        // The first topics still fit into the last allocated block of the log.
         for number in 0..1000 {
             let _refused = cluster.create(&[format!("{number:0100}")], &[]).await;
         }
     };
-    let waits = until("the broker to wait for room", PATIENCE, async || {
-        // Also what the broker has kept for this.
+    let waits = until("the broker to wait for free space", PATIENCE, async || {
+        // Also fill the space that the broker frees by deleting its ballast file.
         volume.fill(0)?;
         let not_ready = cluster.status_of(0).await?.not_ready;
         ensure!(not_ready.contains("is full: this node stores nothing"), "{not_ready}");
         Ok(())
     });
     tokio::select! {
-        () = more_topics => panic!("a full disk has room for all topics"),
+        () = more_topics => panic!("all topics were created although the disk is full"),
         waits = waits => waits.unwrap(),
     }
     volume.release().unwrap();
     let mut attempts = 0;
-    until("the broker to go on by itself", PATIENCE, async || {
-        // A new name each time: the broker may have made the topic of an attempt that was given up.
+    until("the broker to resume without a restart", PATIENCE, async || {
+        // Use a new name each time, because an attempt that timed out may still have created its
+        // topic.
         attempts += 1;
         cluster.create(&[format!("another-{attempts}")], &[]).await
     })

@@ -1,7 +1,8 @@
-//! Leaders die under load from official clients, and the applications do not notice.
+//! Kills leaders under load from the official clients, and checks that applications are not
+//! affected.
 //!
-//! Prints for how long each client could not send. What happens when all brokers die, and to every other promise, is
-//! tested by the drills of each client (`chaos list`).
+//! The tests print how long each client was unable to send. The per-client drills (`chaos list`)
+//! cover the loss of all brokers and all other guarantees.
 
 #![allow(missing_docs)]
 
@@ -17,30 +18,32 @@ use raftmq_chaos_tests::{paths, report_measurement, until};
 
 const KILL: &str = "leader killed";
 const KILLS: usize = 10;
-/// Sends a second of each client. Six clients at 100 are enough to keep two cores busy: then the test measures how
-/// long they wait for a processor.
+/// Sends per second for each client. At 100, six clients saturate two cores, and the test would
+/// measure CPU contention.
 const RATE: u32 = 40;
-/// How long a killed broker stays away.
+/// The time for which a killed broker stays down.
 const DEAD: Duration = Duration::from_millis(1500);
-/// How long the group is whole before the next kill. After a failed send the clients for Java, Go and Node put the broker
-/// aside until their next heartbeat to it succeeds, every 10 s. A client that has put two of three brokers aside makes all
-/// its attempts at the third one: that one must not be the next to die, whatever the server does.
+/// The time for which all brokers are up before the next kill. After a failed send, the Java, Go
+/// and Node.js clients isolate the broker until a heartbeat to it succeeds, and they send one every
+/// 10 s. A client that has isolated two of three brokers makes all attempts at the third, so
+/// killing the third would fail its sends regardless of the broker's behaviour.
 const WHOLE: Duration = Duration::from_secs(11);
-/// The same, so that classic clients have a route without the leader: they ask every 30 s, and name servers hear every 2 s
-/// who is back.
+/// The time between kills that lets remoting clients fetch a route without the leader. They poll
+/// routes every 30 s, and name servers get a membership update every 2 s.
 const WHOLE_FOR_A_ROUTE: Duration = Duration::from_secs(35);
-/// For everything that is left, on a machine with other work.
+/// The time allowed for consuming the remaining messages on a busy machine.
 const DRAIN_LIMIT: Duration = Duration::from_secs(300);
 
-/// Failed sends of about 6,000 that the test lets pass. The goal is zero; on a machine that does other work the
-/// client may itself run out of its time. Node puts brokers aside forever, and now and then has only the dying one left.
+/// Returns the tolerated number of failed sends out of about 6,000. The goal is zero, but on a busy
+/// machine a client can time out by itself. The Node.js client isolates brokers forever, and
+/// sometimes has only the killed broker left.
 fn failed_sends_max(client: Client) -> usize {
     match client {
-        // It does not try a send again.
+        // The Rust client does not retry sends.
         Client::Rust => usize::MAX,
         Client::Node => 30,
-        // It may still be connected to the leader. It forgets a send that is under way if another thread replaces the broken
-        // connection before that is cleaned up.
+        // This client may still be connected to the leader. It loses an in-flight send if another
+        // thread replaces the broken connection before the connection is cleaned up.
         Client::ClassicJava => 2,
         _ => 10,
     }
@@ -65,7 +68,7 @@ async fn ten_leaders_die(
     failed_max: fn(Client) -> usize,
 ) -> anyhow::Result<()> {
     let directory = paths::scratch(scratch)?;
-    // Not later: a compiler would take the processors from the clients that run by then.
+    // Build all clients first, so that no compiler competes for CPU with running clients.
     for client in clients {
         client.build()?;
     }
@@ -94,20 +97,20 @@ async fn ten_leaders_die(
     }
     for (client, sends, consumer, readers) in sent {
         let name = client.name();
-        until(&format!("the {name} consumer to get the rest"), DRAIN_LIMIT, async || {
+        until(&format!("the {name} consumer to receive the remaining messages"), DRAIN_LIMIT, async || {
             consumer.ensure_alive()?;
             let lacking = undelivered(&sends, &consumer.values());
-            ensure!(lacking.is_empty(), "{} are missing, as {:?}", lacking.len(), lacking.first());
+            ensure!(lacking.is_empty(), "{} messages are missing, for example {:?}", lacking.len(), lacking.first());
             let left = cluster.unconsumed(name).await?;
-            ensure!(left == 0, "{left} are not acknowledged");
+            ensure!(left == 0, "{left} messages are not acknowledged");
             Ok(())
         })
         .await?;
         let (received, stored) = (consumer.operations(), cluster.stored(name).await?);
         let figures = by_fault(&kills, end_ns, &sends, &received, &stored);
         let Figures { gaps_ms, lost, failed, stored_twice, .. } = &figures[KILL];
-        println!("{name}: {failed} of {} sends failed; ms without one: {gaps_ms:?}", sends.len());
-        ensure!(lost.is_empty(), "{name}: acknowledged and lost: {lost:?}");
+        println!("{name}: {failed} of {} sends failed; send gaps in ms: {gaps_ms:?}", sends.len());
+        ensure!(lost.is_empty(), "{name}: acknowledged messages were lost: {lost:?}");
         ensure!(stored_twice.is_empty(), "{name}: stored twice: {stored_twice:?}");
         let errors = Vec::from_iter(sends.iter().filter_map(|send| send.error.as_ref()).take(10));
         ensure!(*failed <= failed_max(client), "{name}: {failed} sends failed: {errors:#?}");
@@ -121,12 +124,13 @@ async fn ten_leaders_die(
     Ok(())
 }
 
-/// Kills the leader and brings it back, again and again; returns when.
+/// Repeatedly kills and restarts the leader, and returns the time of each kill.
 async fn kill_leaders(
     cluster: &mut Cluster,
     whole: Duration,
 ) -> anyhow::Result<Vec<(&'static str, u64)>> {
-    // The first route may be of a time when the leader had not heard of all followers.
+    // The first route may predate the leader's contact with all followers, so wait for the next
+    // one.
     tokio::time::sleep(whole).await;
     let mut kills = Vec::new();
     for _ in 0..KILLS {

@@ -1,5 +1,5 @@
-//! `raftmq migrate` between Apache RocketMQ and RaftMQ, with real servers and a real client; and how fast that client
-//! reads from each.
+//! Tests `raftmq migrate` between Apache RocketMQ and RaftMQ with real servers and a real client. A
+//! benchmark compares how fast that client catches up on each.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -20,9 +20,9 @@ const START_LIMIT: Duration = Duration::from_secs(120);
 const COPY_LIMIT: Duration = Duration::from_secs(90);
 const CONSUMED: usize = 40;
 const SENT: usize = 400;
-/// Messages of 1 KiB that a consumer catches up with.
+/// The number of 1 KiB messages that the benchmark consumer catches up on.
 const BACKLOG: u64 = 200_000;
-/// How often that is measured, after a round that warms up.
+/// The number of measured rounds, which follow one warm-up round.
 const ROUNDS: usize = 3;
 
 async fn create_topic(driver: &Driver, topic: &str) -> anyhow::Result<()> {
@@ -37,7 +37,7 @@ async fn create_topic(driver: &Driver, topic: &str) -> anyhow::Result<()> {
 
 async fn send(driver: &Driver, topic: &str, numbers: std::ops::Range<usize>) -> anyhow::Result<()> {
     for number in numbers {
-        // Some are compressed.
+        // Some bodies are large enough to be compressed.
         let body =
             if number % 50 == 7 { format!("{number} ").repeat(3_000) } else { number.to_string() };
         let how = json!({ "tag": "t", "keys": format!("k{number}") });
@@ -52,18 +52,18 @@ fn migrate(from: &str, to: &str, topic: &str) -> anyhow::Result<Command> {
     Ok(command)
 }
 
-/// Returns what it reports once everything is copied.
+/// Runs `raftmq migrate --once`, and returns its report.
 async fn migrated(from: &str, to: &str, topic: &str) -> anyhow::Result<String> {
     let mut command = migrate(from, to, topic)?;
     command.arg("--once");
     let ended = tokio::task::spawn_blocking(move || command.output());
-    let output = tokio::time::timeout(COPY_LIMIT, ended).await.context("it does not end")???;
+    let output = tokio::time::timeout(COPY_LIMIT, ended).await.context("the migration timed out")???;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     ensure!(output.status.success(), "{}", text(&output.stderr));
     Ok(text(&output.stdout))
 }
 
-/// One group has given a message up, and another is to try it again.
+/// Checks that a dead letter of one group and a pending retry of another are migrated.
 async fn failed_messages_move(
     (old, before): (&RocketMq, &Driver),
     (new, after): (&Cluster, &Driver),
@@ -77,7 +77,7 @@ async fn failed_messages_move(
     for group in ["never", "later"] {
         before.until_events(group, 1).await?;
     }
-    // The message is given back after its event.
+    // The client reports the event before it sends the message back.
     tokio::time::sleep(Duration::from_secs(2)).await;
     for group in ["never", "later"] {
         before.ask("stop", group, json!({})).await?;
@@ -97,7 +97,7 @@ async fn failed_messages_move(
     after.consumer("later", "later", "failing", json!({})).await?;
     let report = until("the retry", COPY_LIMIT, async || {
         let report = migrated(&old.name_server, &new.endpoint(), "failing").await?;
-        ensure!(!after.events("later").is_empty(), "it has not come: {report}");
+        ensure!(!after.events("later").is_empty(), "the retry has not arrived: {report}");
         Ok(report)
     })
     .await?;
@@ -107,7 +107,7 @@ async fn failed_messages_move(
     Ok(())
 }
 
-/// Waits until `migrate` has printed `count` reports with `copied` messages and no lag.
+/// Waits until the migration has printed `count` reports with `copied` messages and no lag.
 async fn until_reported(copy: &Process, copied: usize, count: usize) -> anyhow::Result<()> {
     let report = format!(": {copied} copied, 0 left");
     until("a report", COPY_LIMIT, async || {
@@ -118,7 +118,8 @@ async fn until_reported(copy: &Process, copied: usize, count: usize) -> anyhow::
     .await
 }
 
-/// The steps of `docs/migrate-from-rocketmq.md`, while one copy runs. The group has the name of the topic.
+/// Follows the steps of `docs/migrate-from-rocketmq.md` while one migration runs. The consumer
+/// group has the same name as the topic.
 async fn cut_over(
     directory: &Path,
     topic: &str,
@@ -132,13 +133,14 @@ async fn cut_over(
     send(before, topic, 20..40).await?;
     before.until_events(topic, 40).await?;
 
-    // The group moves. The second report began after it had stopped.
+    // Move the consumer group. The round of the second report starts after the old consumer has
+    // stopped.
     before.ask("stop", topic, json!({})).await?;
     send(before, topic, 40..60).await?;
     until_reported(&copy, 60, 2).await?;
     after.consumer(topic, topic, topic, json!({})).await?;
 
-    // One producer has moved, another has not yet.
+    // One producer has moved to the target, while another still sends to the source.
     send(after, topic, 60..80).await?;
     send(before, topic, 80..100).await?;
     until_reported(&copy, 80, 1).await?;
@@ -149,7 +151,7 @@ async fn cut_over(
     let first = bodies(&events).into_iter().filter_map(|body| body.split(' ').next()?.parse().ok());
     let mut numbers: Vec<usize> = first.collect();
     numbers.sort_unstable();
-    ensure!(numbers == Vec::from_iter(40..100), "{topic}: {numbers:?} came");
+    ensure!(numbers == Vec::from_iter(40..100), "{topic}: received {numbers:?}");
     Ok(())
 }
 
@@ -171,11 +173,11 @@ async fn a_topic_moves_with_its_groups_and_back() -> anyhow::Result<()> {
     before.ask("stop", "reader", json!({})).await?;
     let retries = ["updateSubGroup", "-c", "DefaultCluster", "-g", "readers", "-r", "5"];
     before.ask("mqadmin", "mqadmin", json!({ "args": retries })).await?;
-    // RocketMQ keeps the offsets of a group that is deleted.
+    // RocketMQ keeps the offsets of a deleted group.
     for command in [
         "updateSubGroup -c DefaultCluster -g gone",
         "cloneGroupOffset -s readers -d gone -t orders",
-        // Otherwise version 5.5 creates it again while it deletes it.
+        // With automatic creation enabled, RocketMQ 5.5 recreates the group while deleting it.
         "updateBrokerConfig -c DefaultCluster -k autoCreateSubscriptionGroup -v false",
         "deleteSubGroup -c DefaultCluster -g gone",
         "updateBrokerConfig -c DefaultCluster -k autoCreateSubscriptionGroup -v true",
@@ -185,10 +187,10 @@ async fn a_topic_moves_with_its_groups_and_back() -> anyhow::Result<()> {
     }
     send(&before, "orders", CONSUMED..SENT).await?;
 
-    // It dies, and begins again: nothing is missing, and nothing there twice.
+    // Kill the migration and restart it. No message may be lost or duplicated.
     let mut killed = migrate(&old.name_server, &new.endpoint(), "orders")?.arg("--once").spawn()?;
-    until("some copies", COPY_LIMIT, async || {
-        ensure!(!new.stored("orders").await?.is_empty(), "there are none");
+    until("the first copied messages", COPY_LIMIT, async || {
+        ensure!(!new.stored("orders").await?.is_empty(), "no message has been copied");
         Ok(())
     })
     .await?;
@@ -216,41 +218,41 @@ async fn a_topic_moves_with_its_groups_and_back() -> anyhow::Result<()> {
     after.consumer("reader", "readers", "orders", json!({})).await?;
     let events = after.until_events("reader", SENT - CONSUMED).await?;
     tokio::time::sleep(Duration::from_secs(2)).await;
-    ensure!(after.events("reader").len() == SENT - CONSUMED, "what was consumed came again");
+    ensure!(after.events("reader").len() == SENT - CONSUMED, "consumed messages were redelivered");
     let first = bodies(&events).into_iter().filter_map(|body| body.split(' ').next()?.parse().ok());
-    ensure!(first.collect::<BTreeSet<usize>>() == (CONSUMED..SENT).collect(), "others came");
+    ensure!(first.collect::<BTreeSet<usize>>() == (CONSUMED..SENT).collect(), "received the wrong messages");
 
-    // The group has moved, and has no member when the next copy looks at it.
+    // The group has moved, and has no members when the next migration inspects it.
     after.ask("stop", "reader", json!({})).await?;
-    until("the last offsets of the group", COPY_LIMIT, async || {
+    until("the final offsets of the group", COPY_LIMIT, async || {
         let left = new.unconsumed("readers").await?;
         ensure!(left == 0, "{left} messages are left to consume");
         Ok(())
     })
     .await?;
     migrated(&old.name_server, &new.endpoint(), "orders").await?;
-    ensure!(new.unconsumed("readers").await? == 0, "the copy set the group back");
+    ensure!(new.unconsumed("readers").await? == 0, "the migration rewound the group");
 
     failed_messages_move((&old, &before), (&new, &after)).await?;
 
-    // What has messages of its own is not touched.
+    // The migration rejects a target topic that already has other messages.
     after.producer("producer", "both", json!({})).await?;
     new.create(&["both".to_owned()], &[]).await?;
     create_topic(&before, "both").await?;
     send(&before, "both", 0..9).await?;
     send(&after, "both", 0..9).await?;
     let refused = migrated(&old.name_server, &new.endpoint(), "both").await;
-    let refused = refused.err().context("copies are mixed with other messages")?.to_string();
+    let refused = refused.err().context("the migration mixed copies with other messages")?.to_string();
     ensure!(refused.contains("none of the last is a copy"), "{refused}");
 
-    // The way back.
+    // Migrate back from RaftMQ to RocketMQ.
     new.create(&["back".to_owned()], &[]).await?;
     send(&after, "back", 0..CONSUMED).await?;
     new.create(&[], &["returning".to_owned()]).await?;
     after.consumer("back", "returning", "back", json!({})).await?;
     after.until_events("back", CONSUMED).await?;
     after.ask("stop", "back", json!({})).await?;
-    until("the last offsets of the group", COPY_LIMIT, async || {
+    until("the final offsets of the group", COPY_LIMIT, async || {
         ensure!(new.unconsumed("returning").await? == 0, "messages are left to consume");
         Ok(())
     })
@@ -262,10 +264,10 @@ async fn a_topic_moves_with_its_groups_and_back() -> anyhow::Result<()> {
     let first = bodies(&events).into_iter().filter_map(|body| body.split(' ').next()?.parse().ok());
     ensure!(
         first.collect::<BTreeSet<usize>>() == (CONSUMED..2 * CONSUMED).collect(),
-        "others came"
+        "received the wrong messages"
     );
 
-    // Continuously, a topic in each direction.
+    // Migrate continuously, with one topic in each direction.
     create_topic(&before, "coming").await?;
     let (going, endpoint) = (["going".to_owned()], new.endpoint());
     new.create(&going, &going).await?;
@@ -277,7 +279,7 @@ async fn a_topic_moves_with_its_groups_and_back() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Sends to the topic `bench` until it has the backlog, or a little more.
+/// Sends to the topic `bench` until it has at least `BACKLOG` messages.
 async fn fill(name_server: &str) -> anyhow::Result<()> {
     let mut sent = 0;
     until("the backlog", COPY_LIMIT, async || {
@@ -288,19 +290,20 @@ async fn fill(name_server: &str) -> anyhow::Result<()> {
         let output = tokio::task::spawn_blocking(move || command.output()).await??;
         let report: Value = serde_json::from_slice(&output.stdout)
             .with_context(|| String::from_utf8_lossy(&output.stderr).into_owned())?;
-        sent += report["messages"].as_u64().context("no count")?;
-        ensure!(sent >= BACKLOG, "{sent} are sent, the last ones so: {report}");
+        sent += report["messages"].as_u64().context("the report has no message count")?;
+        ensure!(sent >= BACKLOG, "sent {sent} messages so far; last report: {report}");
         Ok(())
     })
     .await
 }
 
-/// Messages a second that a new group reads of the backlog, from the first message on.
+/// Returns the rate, in messages per second from the first message on, at which a new group reads
+/// the backlog.
 async fn catch_up(driver: &Driver, group: &str) -> anyhow::Result<u64> {
     driver.consumer(group, group, "bench", json!({ "kind": "count", "count": BACKLOG })).await?;
     let events = driver.until_events(group, 1).await?;
     driver.ask("stop", group, json!({})).await?;
-    Ok(BACKLOG * 1_000_000_000 / events[0]["took_ns"].as_u64().context("no time")?)
+    Ok(BACKLOG * 1_000_000_000 / events[0]["took_ns"].as_u64().context("the event has no duration")?)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -318,7 +321,7 @@ async fn a_classic_consumer_catches_up_as_fast_as_from_rocketmq() -> anyhow::Res
     let mut servers = vec![("RocketMQ, one broker", driver, Vec::new())];
 
     let groups = Vec::from_iter((0..=ROUNDS).map(|round| format!("round-{round}")));
-    // As many queues as at RocketMQ.
+    // Use the same number of queues as on RocketMQ.
     let topic = CreateTopicRequest { name: "bench".into(), queue_count: 4, ..Default::default() };
     let mut clusters = Vec::new();
     for (name, brokers) in [("RaftMQ, one node", 1), ("RaftMQ, three nodes", 3)] {
@@ -332,7 +335,7 @@ async fn a_classic_consumer_catches_up_as_fast_as_from_rocketmq() -> anyhow::Res
         clusters.push(cluster);
     }
 
-    // In turns, so that other work on the machine slows all alike.
+    // Alternate between the servers, so that other load on the machine affects them equally.
     for group in &groups {
         for (name, driver, rates) in &mut servers {
             rates.push(catch_up(driver, group).await.context(*name)?);
@@ -345,7 +348,7 @@ async fn a_classic_consumer_catches_up_as_fast_as_from_rocketmq() -> anyhow::Res
         println!("{name}: {} messages/s, the median of {warm:?}", warm[ROUNDS / 2]);
         medians.push(warm[ROUNDS / 2]);
     }
-    // More than a gigabyte.
+    // Delete the data, which takes more than a gigabyte.
     drop((rocketmq, clusters));
     std::fs::remove_dir_all(&directory)?;
     report_measurement("catch_up_time_percent_of_rocketmq", (100 * medians[0] / medians[1]).into());

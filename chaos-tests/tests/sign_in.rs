@@ -1,4 +1,5 @@
-//! Official clients where access control is on: they sign what they ask for, and do what their policies allow.
+//! Tests the official clients and `mqadmin` with access control enabled: requests are signed, and
+//! policies are enforced.
 
 #![allow(missing_docs)]
 
@@ -36,7 +37,7 @@ async fn mqadmin_manages_users_and_policies() -> anyhow::Result<()> {
     Client::ClassicJava.build()?;
     let cluster = start(&directory).await?;
     let driver = Driver::start(Client::ClassicJava, &cluster.endpoint(), &directory.join("java"))?;
-    // Each node applies a change a moment after the leader.
+    // Followers apply a change shortly after the leader, so the checks poll.
     let until_lists = async |line: &str, text: &str, expected: bool| {
         until(line, EVENT_LIMIT, async || {
             let printed = mqadmin(&driver, "admin", line).await?;
@@ -46,7 +47,7 @@ async fn mqadmin_manages_users_and_policies() -> anyhow::Result<()> {
         .await
     };
     let until_sends = async |expected: bool| {
-        until("the policy is in force", EVENT_LIMIT, async || {
+        until("the policy to take effect", EVENT_LIMIT, async || {
             let sent = driver.send("producer", "orders", &["signed"], json!({})).await;
             ensure!(sent.is_ok() == expected, "{sent:?}");
             Ok(())
@@ -58,7 +59,7 @@ async fn mqadmin_manages_users_and_policies() -> anyhow::Result<()> {
     mqadmin(&driver, "admin", &format!("createUser -u app -p {SECRET}")).await?;
     until_lists("listUser", "\napp ", true).await?;
     let grant = "createAcl -s User:app -r Topic:orders -a Pub -d Allow";
-    ensure!(mqadmin(&driver, "app", grant).await.is_err(), "a user gave itself a policy");
+    ensure!(mqadmin(&driver, "app", grant).await.is_err(), "a user granted itself a policy");
     mqadmin(&driver, "admin", grant).await?;
     until_lists("getAcl -s User:app", "Topic:orders", true).await?;
     driver.producer("producer", "orders", user(SECRET)).await?;
@@ -77,29 +78,31 @@ async fn start(directory: &Path) -> anyhow::Result<Cluster> {
     let options = ["--require-auth=true", &first_user];
     let place = |name: &str| ServerSite::loopback(directory, name);
     let cluster = Cluster::start_at(directory, Size::default(), &options, place).await?;
-    // A node knows the first user a moment after it is ready.
+    // A node learns about the first user shortly after it becomes ready.
     until("the topic", EVENT_LIMIT, async || raftmq(&cluster, "topic create orders")).await?;
     Ok(cluster)
 }
 
-/// Runs a command of `mqadmin` for the whole cluster; returns what it prints.
+/// Runs an `mqadmin` command against the whole cluster, and returns its output.
 async fn mqadmin(driver: &Driver, user: &str, line: &str) -> anyhow::Result<String> {
     let args = Vec::from_iter(line.split(' ').chain(["-c", "DefaultCluster"]));
     let command = json!({ "args": args, "access_key": user, "secret_key": SECRET });
     let answer = driver.ask("mqadmin", "mqadmin", command).await?;
-    answer["printed"].as_str().map(str::to_owned).context("it printed nothing")
+    answer["printed"].as_str().map(str::to_owned).context("mqadmin printed nothing")
 }
 
-/// Sends, receives what was sent, and gets nowhere with a wrong secret key.
+/// Checks that `client` can send and receive with valid credentials, and cannot send with a wrong
+/// secret key.
 async fn sign_in(client: Client, cluster: &Cluster, directory: &Path) -> anyhow::Result<()> {
     client.build()?;
-    // Members of a group speak one protocol.
+    // All members of a consumer group must use the same protocol.
     let group = format!("app-{}", client.name());
     raftmq(cluster, &format!("group create {group}"))?;
     let driver = Driver::start(client, &cluster.endpoint(), &directory.join(client.name()))?;
     let user = user(SECRET);
     let mut attempt = 0;
-    // A Java client loads its classes meanwhile, and on a busy machine that takes longer than it waits for an answer.
+    // Retry, because on a busy machine a Java client takes longer to load its classes than its
+    // request timeout allows.
     let sent = until("a first message", EVENT_LIMIT, async || {
         attempt += 1;
         send(&driver, &format!("producer-{attempt}"), &user).await

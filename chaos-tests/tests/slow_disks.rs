@@ -1,4 +1,5 @@
-//! Slow disks make a group slow, and do nothing worse.
+//! Tests that slow disks only slow a broker group down: elections, retention and unrelated clients
+//! keep working.
 
 #![allow(missing_docs)]
 
@@ -16,7 +17,7 @@ use raftmq_client::{
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Far above the time-outs of Raft.
+/// The flush latency is far above the Raft timeouts.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_elects_and_serves_although_every_flush_takes_1500_ms() -> anyhow::Result<()> {
     let mut group = Group::start("slow-disks", 3, &[]).await?;
@@ -25,14 +26,14 @@ async fn a_group_elects_and_serves_although_every_flush_takes_1500_ms() -> anyho
         group.slow_down(broker, 1500)?;
     }
     group.write("before").await?;
-    ensure!(group.cluster.leader().await? == leader, "a leader was deposed for an equal one");
+    ensure!(group.cluster.leader().await? == leader, "leadership moved to an equally slow node");
 
     let term = group.cluster.term().await?;
     group.cluster.kill(leader)?;
     group.cluster.leader().await?;
     group.write("after").await?;
     let terms = group.cluster.term().await? - term;
-    ensure!(terms <= 3, "{terms} elections");
+    ensure!(terms <= 3, "the failover took {terms} elections");
     Ok(())
 }
 
@@ -42,11 +43,11 @@ async fn the_only_slow_disk_does_not_lead_for_long() -> anyhow::Result<()> {
     let slow = group.cluster.leader().await?;
     group.slow_down(slow, 500)?;
     let mut writes = 0;
-    let leader = until("a leader with a better disk", PATIENCE, async || {
+    let leader = until("a leader with a faster disk", PATIENCE, async || {
         writes += 1;
         group.write(&format!("topic-{writes}")).await?;
         let leader = group.cluster.leader().await?;
-        ensure!(leader != slow, "broker {slow} leads");
+        ensure!(leader != slow, "broker {slow} is still the leader");
         Ok(leader)
     })
     .await?;
@@ -59,14 +60,14 @@ async fn the_only_slow_disk_does_not_lead_for_long() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Longer than retention waits for one in each of its rounds.
+/// A snapshot takes longer than a retention round waits for it.
 #[tokio::test(flavor = "multi_thread")]
 async fn retention_goes_on_although_every_snapshot_takes_12_s() -> anyhow::Result<()> {
     const MIB: u64 = 1 << 20;
     let options =
         ["--segment-bytes=262144", "--retention-bytes=1048576", "--retention-interval-ms=1000"];
     let mut group = Group::start("slow-snapshots", 1, &options).await?;
-    // It is written once for each snapshot.
+    // The manifest is written once per snapshot.
     let manifest = "snapshots/building/MANIFEST";
     group.disturb(0, manifest, Settings { sync_delay_ms: 12_000, ..Settings::default() })?;
     group.write("t").await?;
@@ -74,10 +75,10 @@ async fn retention_goes_on_although_every_snapshot_takes_12_s() -> anyhow::Resul
     for _ in 0..8 {
         producer.send(&OutgoingMessage::new(vec![0_u8; MIB as usize])).await?;
     }
-    until("old messages to go", 2 * PATIENCE, async || {
+    until("old messages to be deleted", 2 * PATIENCE, async || {
         producer.send(&OutgoingMessage::new("x")).await?;
         let statuses = group.cluster.status().await?;
-        let left = statuses.first().context("the broker does not answer")?.log_bytes;
+        let left = statuses.first().context("the broker does not respond")?.log_bytes;
         ensure!(left < 4 * MIB, "{left} bytes of 8 MiB are left");
         Ok(())
     })
@@ -93,12 +94,12 @@ async fn old_messages_on_a_slow_disk_hold_up_no_other_client() -> anyhow::Result
     let brokers = group.cluster.client_addresses();
     let options = ProducerOptions::new(brokers.clone(), "t");
     let producer = Producer::start(options.clone()).await?;
-    // One after the other, and so large that each needs a read of its own.
+    // Send large messages one at a time, so that each needs a separate disk read.
     for _ in 0..300 {
         producer.send(&OutgoingMessage::new("x".repeat(64 << 10))).await?;
     }
     producer.close().await;
-    // Then none of them is in memory.
+    // Restart the broker to clear its caches.
     group.cluster.stop(0).await?;
     group.cluster.restart(0)?;
     group.cluster.ready(0).await?;
@@ -107,7 +108,7 @@ async fn old_messages_on_a_slow_disk_hold_up_no_other_client() -> anyhow::Result
     let mut rounds = 0..20;
     let alone = longest_greeting(&options, || rounds.next().is_some()).await?;
     let consumer = Arc::new(Consumer::start(ConsumerOptions::new(brokers, "t", "g")).await?);
-    // Each reads for 3.2 s.
+    // Each receive reads from the disk for 3.2 s.
     let wait = Duration::from_secs(10);
     let sixteen = ReceiveOptions { count_max: 16, wait, ..ReceiveOptions::default() };
     let receive = |_| {
@@ -126,7 +127,8 @@ async fn old_messages_on_a_slow_disk_hold_up_no_other_client() -> anyhow::Result
     Ok(())
 }
 
-/// The longest time in which a new client got a route and was greeted by the broker, while `goes_on`.
+/// Starts new producers while `goes_on` returns true. Returns the longest time that a producer took
+/// to get its route and complete the handshake with the broker.
 async fn longest_greeting(
     options: &ProducerOptions,
     mut goes_on: impl FnMut() -> bool,
@@ -141,7 +143,7 @@ async fn longest_greeting(
     Ok(longest)
 }
 
-/// Brokers whose disks can be slowed down.
+/// A broker group whose disks can be slowed down.
 struct Group {
     cluster: Cluster,
     shims: Vec<Shim>,
@@ -165,18 +167,20 @@ impl Group {
         Ok(Self { cluster, shims })
     }
 
-    /// From now on each flush of the broker takes so much longer.
+    /// Adds `sync_delay_ms` to every later flush of the broker.
     fn slow_down(&mut self, broker: usize, sync_delay_ms: u64) -> anyhow::Result<()> {
         self.disturb(broker, "", Settings { sync_delay_ms, ..Settings::default() })
     }
 
-    /// From now on this goes wrong with one file or directory among the broker's data.
+    /// Injects the faults in `settings` into the file or directory `part` of the broker's data
+    /// directory.
     fn disturb(&mut self, broker: usize, part: &str, settings: Settings) -> anyhow::Result<()> {
         let path = self.cluster.data_directory(broker).join(part);
         self.shims[broker].set(&Settings { path, ..settings })
     }
 
-    /// Creates a topic, which is an entry of the log like a message.
+    /// Writes a log entry by creating a topic, which takes the same path through the log as a
+    /// message.
     async fn write(&self, topic: &str) -> anyhow::Result<()> {
         self.cluster.create(&[topic.to_owned()], &[]).await
     }

@@ -1,4 +1,4 @@
-//! The example for Spring Boot (`docs/examples/spring-boot`) runs as it is.
+//! Builds and runs the unmodified Spring Boot example in `docs/examples/spring-boot`.
 
 use std::path::Path;
 use std::process::Command;
@@ -11,7 +11,8 @@ use raftmq_chaos_tests::process::Process;
 use raftmq_chaos_tests::{paths, until};
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/spring-boot");
-/// The application starts, and is asked about its transaction after 6 s.
+/// The time allowed for the application to start and to resolve its transaction, which the broker
+/// checks after 6 s.
 const RECEIVED_WITHIN: Duration = Duration::from_secs(90);
 
 #[tokio::test]
@@ -21,7 +22,7 @@ async fn the_application_sends_and_receives_its_orders() -> anyhow::Result<()> {
     let source = directory.join("spring-boot");
     let mut build = Command::new("mvn");
     let built = build.args(["--batch-mode", "--quiet", "package"]).current_dir(&source).status()?;
-    ensure!(copied.success() && built.success(), "could not build the example");
+    ensure!(copied.success() && built.success(), "failed to build the example");
 
     let options = ["--auto-create-topics=true", "--auto-create-groups=true"];
     let place = |name: &str| ServerSite::loopback(&directory, name);

@@ -1,10 +1,10 @@
-//! `raftmq bench`: a load generator on this package's client, and probes of the machine.
+//! `raftmq bench`: load generators built on `raftmq_client`, and benchmarks of the machine itself.
 //!
-//! Latencies are honest under overload: with `--rate`, every request has an intended start, and
-//! its latency counts from there, whether or not a connection was free at that time. What was
-//! never started is reported.
+//! With `--rate`, latencies avoid coordinated omission. Every request has an intended start time,
+//! and its latency is measured from that time even if no connection was free. Requests that never
+//! started are counted in the report.
 //!
-//! Not here: any judgement; the numbers go to whoever asked.
+//! The benchmarks only report numbers. They do not compare them with targets.
 
 mod disk;
 mod echo_server;
@@ -37,20 +37,20 @@ use crate::output::OutputArgs;
 const AFTER_HELP: &str = "\
 Examples:
   raftmq topic create bench && raftmq group create bench
-  raftmq bench send --seconds 10                        as fast as 256 callers can
-  raftmq bench send --rate 20000 --seconds 30           latencies at a given load
+  raftmq bench send --seconds 10                        maximum throughput with 256 workers
+  raftmq bench send --rate 20000 --seconds 30           latency at a fixed rate
   raftmq bench send --topic later --due-in-seconds 20   all due within one second, 20 s from now
-  raftmq bench end-to-end --rate 5000 --output json     from send to receive
-  raftmq bench receive --group bench                    drain what is there
-  raftmq bench scale topics --alone 127.0.0.1:9081      small sends with many topics, and without
-  raftmq bench disk --dir ./data                        what the disk allows
-  raftmq bench store --dir ./data                       what the replicated log allows
-  raftmq bench echo-server --listen 127.0.0.1:9081 &    what the network stack allows
+  raftmq bench end-to-end --rate 5000 --output json     latency from send to receive
+  raftmq bench receive --group bench                    drain the backlog
+  raftmq bench scale topics --alone 127.0.0.1:9081      small sends with and without many topics
+  raftmq bench disk --dir ./data                        upper bound set by the disk
+  raftmq bench store --dir ./data                       upper bound set by the replicated log
+  raftmq bench echo-server --listen 127.0.0.1:9081 &    upper bound set by the network stack
   raftmq bench send --endpoint 127.0.0.1:9081
 
-Percentiles are in microseconds. cpu_s is the processor time of this process alone.";
+Percentiles are in microseconds. cpu_s is the CPU time of the benchmark process only.";
 
-/// Measure a server, or the machine it runs on.
+/// Benchmark a server, or the machine that it runs on.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct BenchArgs {
@@ -64,19 +64,19 @@ pub struct BenchArgs {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Send messages and measure how long the acknowledgement takes
+    /// Send messages and measure throughput and acknowledgement latency
     Send(send::SendArgs),
-    /// Receive and acknowledge what a topic holds, until it is drained
+    /// Receive and acknowledge messages until the topic is drained
     Receive(receive::ReceiveArgs),
-    /// Send and receive, and measure from the (intended) send to the receipt
+    /// Send and receive messages, and measure the latency from the intended send time to delivery
     EndToEnd(end_to_end::EndToEndArgs),
     /// Measure small sends under background load: many topics, groups, clients or messages
     Scale(scale::ScaleArgs),
-    /// Answer sends with OK and store nothing: the ceiling of the network stack
+    /// Run a server that acknowledges sends without storing them, to measure the network stack
     EchoServer(echo_server::EchoArgs),
-    /// Measure how long the disk takes to make an append durable
+    /// Measure the latency of durable appends and the sequential write throughput of a disk
     Disk(disk::DiskArgs),
-    /// Measure the replicated log by itself, on one node: no clients, no topics
+    /// Measure the replicated log in isolation, on one node without clients or topics
     Store(store::StoreArgs),
 }
 
@@ -93,42 +93,43 @@ pub async fn run(args: BenchArgs) -> Result<(), Failure> {
     }
 }
 
-/// What to send, and how hard.
+/// The options that define a send load.
 #[derive(Args, Clone, Debug)]
 pub struct LoadArgs {
-    /// The topic
+    /// Topic to send to
     #[arg(long, default_value = "bench")]
     topic: String,
 
-    /// Size of each message's body
+    /// Size of each message body
     #[arg(long, default_value_t = 1024, value_name = "BYTES",
           value_parser = clap::value_parser!(u32).range(1..=4 << 20))]
     body_bytes: u32,
 
-    /// Concurrent requests
+    /// Number of concurrent send requests
     #[arg(long, default_value_t = 256, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(1..=100_000))]
     concurrency: u32,
 
-    /// Connections to each broker, each a client of its own
+    /// Number of connections to each broker; each connection is a separate client
     #[arg(long, default_value_t = 4, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(1..=1_000))]
     connections: u32,
 
-    /// Messages in each request
+    /// Number of messages in each request
     #[arg(long, default_value_t = 1, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(1..=1_024))]
     messages_per_request: u32,
 
-    /// Messages per second to offer; 0: each caller sends again as soon as it has its answer
+    /// Target rate in messages per second; with 0, each worker sends its next request as soon as it
+    /// has a response
     #[arg(long, default_value_t = 0.0, value_name = "PER SECOND")]
     rate: f64,
 
-    /// How long to measure
+    /// Duration of the measurement, in seconds
     #[arg(long, default_value_t = 10.0)]
     seconds: f64,
 
-    /// How long to send before that
+    /// Duration of the warm-up before the measurement, in seconds
     #[arg(long, default_value_t = 1.0)]
     warmup_seconds: f64,
 }
@@ -155,25 +156,25 @@ async fn consumers(
     try_join_all((0..connections).map(|_| Consumer::start(options.clone()))).await
 }
 
-/// Closes all clients, which tells the brokers that they end.
+/// Closes all clients, which notifies the brokers of their termination.
 async fn close<T, F>(clients: Arc<Vec<T>>, close: impl Fn(T) -> F)
 where
     F: Future<Output = ()>,
 {
-    // All callers have ended: nobody else holds them.
+    // All workers have finished, so this is the last reference.
     if let Some(clients) = Arc::into_inner(clients) {
         join_all(clients.into_iter().map(close)).await;
     }
 }
 
-/// Random bytes, which cannot be compressed.
+/// Returns `len` random, and therefore incompressible, bytes.
 fn random_body(len: u32) -> Bytes {
     let mut body = vec![0; len as usize];
     rand::rng().fill_bytes(&mut body);
     Bytes::from(body)
 }
 
-/// A short name to count an error under.
+/// Returns the label under which `error` is counted in a report.
 fn cause(error: &CallError) -> &'static str {
     match error {
         CallError::NoAddress | CallError::Address { .. } => "address",

@@ -1,4 +1,8 @@
-//! The verbs of the binary, one file each.
+//! The subcommands of `raftmq`, one module each, and the options that they share.
+//!
+//! Each command module defines a clap `Args` struct and a `run` function, which `main` calls. Admin
+//! commands connect to the admin port of a broker (`AdminArgs`). Commands that act as a producer or
+//! consumer connect to a client port (`EndpointArgs`).
 
 pub mod backup;
 mod body;
@@ -30,10 +34,10 @@ use raftmq_client::addresses;
 
 use crate::output::COMMON;
 
-/// Where operator commands find a broker.
+/// The options that select the brokers for an admin command.
 #[derive(Args, Clone, Debug)]
 pub struct AdminArgs {
-    /// Admin ports of brokers, tried in order
+    /// Admin addresses of brokers, tried in order
     #[arg(
         long,
         env = "RAFTMQ_ADMIN",
@@ -44,7 +48,7 @@ pub struct AdminArgs {
     )]
     pub admin: String,
 
-    /// Only this broker group of the cluster
+    /// Restrict the command to this broker group
     #[arg(long, value_name = "NAME", global = true, help_heading = COMMON)]
     pub broker_group: Option<String>,
 }
@@ -59,16 +63,18 @@ impl AdminArgs {
     }
 }
 
-/// How topics, groups and messages are read.
+/// The consistency option of commands that read topics, consumer groups or messages.
 #[derive(Args, Clone, Copy, Debug)]
 pub struct ReadArgs {
-    /// Show what the asked node has applied, even if it is out of touch with the others
+    /// Read the local state of the contacted node, even if that node is cut off from its peers and
+    /// the state is stale
     #[arg(long)]
     pub this_node: bool,
 }
 
 impl ReadArgs {
-    /// Who is asked: all broker groups, or the node that answers first.
+    /// Returns the admin client to read with. It queries all broker groups or, with `--this-node`,
+    /// only the first node that responds.
     pub fn of(self, admin: &Admin) -> Admin {
         if self.this_node { admin.of_node() } else { admin.clone() }
     }
@@ -77,10 +83,10 @@ impl ReadArgs {
 /// The client port of `raftmq dev`.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:8081";
 
-/// Where client calls begin.
+/// The option that selects the servers that a producer or consumer contacts first.
 #[derive(Args, Clone, Debug)]
 pub struct EndpointArgs {
-    /// Client ports of name servers or brokers, tried in order
+    /// Client addresses of name servers or brokers, tried in order
     #[arg(
         long,
         env = "RAFTMQ_ENDPOINT",
@@ -98,7 +104,7 @@ impl EndpointArgs {
     }
 }
 
-/// Queues of several broker groups have the same numbers.
+/// Formats a queue as `broker_group:queue_id`, because queue ids repeat across broker groups.
 fn queue_name(broker_group: &str, queue_id: u32) -> String {
     if broker_group.is_empty() {
         queue_id.to_string()
@@ -107,15 +113,15 @@ fn queue_name(broker_group: &str, queue_id: u32) -> String {
     }
 }
 
-/// An address without its port.
+/// Returns `address` without its port.
 fn host(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
-/// As part of a sentence; 0 is no limit.
+/// Formats a rate limit for use inside a sentence. A `max` of 0 means unlimited.
 fn messages_per_second(max: u32) -> String {
     match max {
         0 => "any number of messages".to_owned(),
-        rate => format!("{rate} messages a second"),
+        rate => format!("{rate} messages per second"),
     }
 }

@@ -1,8 +1,9 @@
-//! Configuration of servers: one TOML file, every key also an environment variable and a flag.
+//! Server configuration. Each setting is a key in a TOML file, an environment variable and a flag.
 //!
-//! The last in this order wins: default, file, environment variable, flag. The keys of a server are
-//! one struct of optional fields, which `clap` fills from flags and variables and `serde` from the
-//! file; unknown keys in the file are errors. Units are part of the names: `_ms`, `_bytes`.
+//! In increasing order of precedence, a value comes from the default, the file, an environment
+//! variable or a flag. The settings of a server are one struct of optional fields, which `clap`
+//! fills from flags and environment variables and `serde` fills from the file. Unknown keys in the
+//! file are errors. Names include the unit: `_ms`, `_bytes`.
 
 mod broker;
 mod namesrv;
@@ -31,39 +32,39 @@ pub use namesrv::to_file as namesrv_to_file;
 pub use running::FromVariables;
 pub use running::Running;
 
-/// Where the keys come from, and whether to show what came of it.
+/// The options that select the configuration file and print the effective configuration.
 #[derive(Args, Clone, Debug, Default)]
 pub struct ConfigArgs {
-    /// TOML file with the keys below
+    /// TOML configuration file; environment variables and flags override its settings
     #[arg(long, env = "RAFTMQ_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
 
-    /// Print the resulting configuration as TOML and exit
+    /// Print the effective configuration as TOML and exit
     #[arg(long)]
     pub print_config: bool,
 }
 
-/// Where the certificate of a server comes from.
+/// The source of a server's TLS certificate.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum TlsMode {
-    /// Plaintext only
+    /// Accept plaintext connections only
     Off,
-    /// A certificate made at start; plaintext works as well
+    /// Generate a self-signed certificate at startup; plaintext is also accepted
     SelfSigned,
-    /// tls_certificate and tls_key
+    /// Load the certificate from tls_certificate and tls_key
     Files,
 }
 
-/// Who may connect without TLS.
+/// The callers that may connect without TLS.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum PlaintextMode {
-    /// Other servers and operators, too
+    /// Clients, other servers and admins may connect without TLS
     Everybody,
-    /// Clients only
+    /// Only clients may connect without TLS
     Clients,
-    /// Nobody
+    /// All connections require TLS
     Nobody,
 }
 
@@ -85,15 +86,15 @@ impl PlaintextMode {
     }
 }
 
-/// A secret, or `@` and the file that holds it. Is never printed.
+/// A secret, given either literally or as `@FILE`. Its `Debug` output is redacted.
 #[derive(Clone, Deserialize, PartialEq)]
 pub struct Hidden(String);
 
 impl Hidden {
-    /// The secret.
+    /// Returns the secret, reading it from the file if the value starts with `@`.
     pub fn read(&self) -> Result<String, Failure> {
         let Some(path) = self.0.strip_prefix('@') else { return Ok(self.0.clone()) };
-        let unreadable = |error| Failure::usage(format!("could not read {path}: {error}"));
+        let unreadable = |error| Failure::usage(format!("failed to read {path}: {error}"));
         Ok(std::fs::read_to_string(path).map_err(unreadable)?.trim_end().to_owned())
     }
 }
@@ -110,8 +111,8 @@ impl fmt::Debug for Hidden {
     }
 }
 
-/// Takes each field from the first struct where it is set. Lists every field, so that a new one
-/// cannot be forgotten.
+/// Merges two structs of optional fields, preferring the first. The struct literal must list every
+/// field, so a forgotten field is a compile error.
 macro_rules! first_set {
     ($first:expr, $second:expr; $($field:ident),+ $(,)?) => {
         Self { $($field: $first.$field.or($second.$field)),+ }
@@ -119,26 +120,28 @@ macro_rules! first_set {
 }
 use first_set;
 
-/// Reads the keys in a file; none without a file.
+/// Reads the settings from the TOML file at `path`. All settings are unset if there is no path.
 fn read_file<T: DeserializeOwned + Default>(path: Option<&Path>) -> Result<T, Failure> {
     let Some(path) = path else { return Ok(T::default()) };
-    let unreadable = |error| Failure::usage(format!("could not read {}: {error}", path.display()));
+    let unreadable = |error| Failure::usage(format!("failed to read {}: {error}", path.display()));
     let text = std::fs::read_to_string(path).map_err(unreadable)?;
     toml::from_str(&text).map_err(|error: toml::de::Error| {
         let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
-        // The error itself would show the line, which may hold a secret key under a misspelled name.
+        // The error's `Display` quotes the line, which may contain a secret key under a misspelled
+        // name.
         let line = before.matches('\n').count() + 1;
         let (path, told) = (path.display(), error.message());
-        Failure::usage(format!("{path} is wrong in line {line}: {told}"))
+        Failure::usage(format!("{path} is invalid at line {line}: {told}"))
     })
 }
 
-/// The keys as a file that gives the same configuration.
+/// Serializes the settings in the format of the configuration file.
 fn to_toml<T: Serialize>(keys: &T) -> Result<String, Failure> {
     toml::to_string(keys).map_err(Failure::failed)
 }
 
-/// The files are the certificate chain, its key, and the certificate of the CA.
+/// Validates the TLS settings. `files` holds the certificate chain, the private key and the CA
+/// certificate, in that order.
 fn tls(
     mode: Option<TlsMode>,
     files: [Option<PathBuf>; 3],
@@ -148,25 +151,27 @@ fn tls(
     let tls = match (mode.unwrap_or(default), files) {
         (TlsMode::Files, [Some(certificate), Some(key), ca]) => Tls::Files { certificate, key, ca },
         (TlsMode::Files, _) => {
-            return Err(Failure::usage("tls = \"files\" needs tls_certificate and tls_key"));
+            return Err(Failure::usage("tls = \"files\" requires tls_certificate and tls_key"));
         }
         (TlsMode::Off, [None, None, None]) => Tls::Off,
         (TlsMode::SelfSigned, [None, None, None]) => Tls::SelfSigned,
         (_, _) => {
-            let text = "tls_certificate, tls_key and tls_ca go together, and with tls = \"files\"";
+            let text = "tls_certificate, tls_key and tls_ca require tls = \"files\", with both \
+                        tls_certificate and tls_key set";
             return Err(Failure::usage(text));
         }
     };
     let has_ca = matches!(tls, Tls::Files { ca: Some(_), .. });
     if !has_ca && plaintext.is_some_and(|plaintext| plaintext != PlaintextMode::Everybody) {
         return Err(Failure::usage(
-            "without tls_ca, plaintext can only be \"everybody\": servers could not reach each other",
+            "without tls_ca, plaintext must be \"everybody\"; otherwise servers cannot connect to \
+             each other",
         ));
     }
     Ok(tls)
 }
 
-/// The keys that stand for `tls`.
+/// Converts `tls` back to the mode and file settings that produce it.
 fn tls_keys(tls: &Tls) -> (TlsMode, [Option<PathBuf>; 3]) {
     match tls.clone() {
         Tls::Off => (TlsMode::Off, [None, None, None]),
@@ -175,25 +180,27 @@ fn tls_keys(tls: &Tls) -> (TlsMode, [Option<PathBuf>; 3]) {
     }
 }
 
-/// The host in `host:port`, or a failure that names the key. A URL or a list is invalid.
+/// Returns the host part of `host:port`, or a usage error that names the setting `key`. URLs and
+/// lists are invalid.
 fn host<'a>(key: &str, address: &'a str) -> Result<&'a str, Failure> {
     let is_host = |host: &str| !host.is_empty() && !host.contains(['/', ',', ';', '@', ' ']);
     match address.rsplit_once(':') {
-        // One can listen there, but nobody can connect to such an address.
+        // An IPv6 address without brackets can be bound, but clients cannot connect to it.
         Some((host, _)) if host.parse::<Ipv6Addr>().is_ok() && !is_wildcard(host) => {
-            Err(Failure::usage(format!("{key} is {address:?}, write [IPv6 address]:port")))
+            Err(Failure::usage(format!("invalid {key} {address:?}: expected [IPv6 address]:port")))
         }
         Some((host, port)) if port.parse::<u16>().is_ok() && is_host(host) => Ok(host),
-        _ => Err(Failure::usage(format!("{key} is {address:?}, write host:port"))),
+        _ => Err(Failure::usage(format!("invalid {key} {address:?}: expected host:port"))),
     }
 }
 
-/// Whether a host stands for every address of the machine, which nobody can connect to.
+/// Returns whether `host` is a wildcard address, which can be bound but not connected to.
 fn is_wildcard(host: &str) -> bool {
     matches!(host, "0.0.0.0" | "[::]" | "::")
 }
 
-/// Where to listen: `[::]` takes IPv4 and IPv6, and is `0.0.0.0` where the kernel has no IPv6.
+/// Returns the address to bind. The dual-stack wildcard `[::]` falls back to `0.0.0.0` if the
+/// kernel has no IPv6 support.
 fn listenable(address: String) -> String {
     match address.strip_prefix("[::]:") {
         Some(port) if UdpSocket::bind("[::]:0").is_err() => format!("0.0.0.0:{port}"),
@@ -201,12 +208,14 @@ fn listenable(address: String) -> String {
     }
 }
 
-/// Drops what an empty environment variable or a trailing comma leaves behind.
+/// Trims the items and drops empty ones, which an empty environment variable or a trailing comma
+/// produces.
 fn without_blanks(list: Vec<String>) -> Vec<String> {
     list.into_iter().map(|item| item.trim().to_owned()).filter(|item| !item.is_empty()).collect()
 }
 
-/// Every key has a flag, an environment variable and a default in its help that is the real one.
+/// Asserts that every setting has a flag, an environment variable, and the actual default in its
+/// help text.
 #[cfg(test)]
 fn assert_documented<K: Args>(defaults_toml: &str) {
     let command = K::augment_args(clap::Command::new("keys"));
@@ -234,16 +243,18 @@ mod tests {
     const SETTINGS: &str = "\
 # Settings
 
-Each key is a flag, an environment variable, and a line of the file that `--config` names: `--node-id 1`, `RAFTMQ_NODE_ID=1`,
-`node_id = 1`. Flags win over variables, variables over the file. Lists are `a:1,b:1`, and `[\"a:1\", \"b:1\"]` in the file.
+Each setting is available as a flag, an environment variable, and a key in the file given with
+`--config`: `--node-id 1`, `RAFTMQ_NODE_ID=1`, `node_id = 1`. Flags override environment variables,
+which override the file. Write lists as `a:1,b:1`, or as `[\"a:1\", \"b:1\"]` in the file.
 
-    raftmq broker --config broker.toml --print-config    # every key, with the defaults
-    raftmq config show                                   # what running brokers have, and where it comes from
+    raftmq broker --config broker.toml --print-config    # all settings, including defaults
+    raftmq config show                                   # values and sources on running brokers
 
-`RUST_LOG=debug` and `RAFTMQ_LOG_FORMAT=json` change the log. This page is made from `raftmq broker --help`.
+`RUST_LOG=debug` and `RAFTMQ_LOG_FORMAT=json` configure logging. This page is generated from
+`raftmq broker --help`.
 ";
 
-    /// What `--help` says of each key.
+    /// Renders the `--help` text of each setting as a Markdown table.
     fn table<K: Args>(server: &str) -> String {
         let command = K::augment_args(clap::Command::new("keys"));
         let rows = command.get_arguments().map(|argument| {
@@ -259,7 +270,9 @@ Each key is a flag, an environment variable, and a line of the file that `--conf
             format!("| `{key}` | {value} | {default} | {what} |\n")
         });
         let rows: String = rows.collect();
-        format!("\n## {server}\n\n| key | value | default | what |\n|---|---|---|---|\n{rows}")
+        format!(
+            "\n## {server}\n\n| key | value | default | description |\n|---|---|---|---|\n{rows}"
+        )
     }
 
     #[test]
@@ -269,7 +282,7 @@ Each key is a flag, an environment variable, and a line of the file that `--conf
         let page = format!("{SETTINGS}{}", tables.concat());
         if std::fs::read_to_string(&path).unwrap_or_default() != page {
             std::fs::write(&path, page).unwrap();
-            panic!("docs/settings.md was old, and was written anew: commit it");
+            panic!("docs/settings.md was out of date and has been regenerated; commit it");
         }
     }
 
@@ -309,6 +322,6 @@ Each key is a flag, an environment variable, and a line of the file that `--conf
             assert!(host("listen", wrong).is_err(), "{wrong}");
         }
         let error = host("listen", "fd00::1:8081").unwrap_err().to_string();
-        assert!(error.contains("write [IPv6 address]:port"), "{error}");
+        assert!(error.contains("expected [IPv6 address]:port"), "{error}");
     }
 }

@@ -1,17 +1,18 @@
-//! How many files and connections a server may have open at once.
+//! The file descriptor limit (`RLIMIT_NOFILE`) of a server process.
 
 use rustix::process::Resource;
 use rustix::process::Rlimit;
 use rustix::process::getrlimit;
 use rustix::process::setrlimit;
 
-/// Below this, fewer clients than usual can connect.
+/// The recommended number of descriptors per server. With fewer, a server accepts fewer client
+/// connections than usual.
 const ENOUGH: usize = 1 << 14;
 /// The value in `<sys/syslimits.h>` of macOS.
 const OPEN_MAX: u64 = 10_240;
 
-/// Raises the soft limit to the hard one, and returns what each of the `servers` of this process may
-/// use. The soft limit is low (1024) only for programs that use `select`.
+/// Raises the soft limit to the hard limit, and returns the share of each of the `servers` in this
+/// process. The usual soft limit of 1024 exists only for programs that use `select`.
 pub fn raise_limit(servers: usize) -> usize {
     let hard = getrlimit(Resource::Nofile).maximum;
     let set = |current| setrlimit(Resource::Nofile, Rlimit { current, maximum: hard });
@@ -23,8 +24,9 @@ pub fn raise_limit(servers: usize) -> usize {
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
     if limit < ENOUGH * servers {
         tracing::warn!(
-            "only {limit} files and connections may be open at once, of which clients get a part: raise \
-             the limit of open files (ulimit -n, LimitNOFILE) if they are turned away"
+            limit,
+            "open file limit is low; raise it (ulimit -n, LimitNOFILE) if client connections are \
+             rejected"
         );
     }
     limit / servers

@@ -1,4 +1,4 @@
-//! How a command ends: what went wrong, what to do about it, and the exit code.
+//! Command failures: the error message, an optional hint, and the exit code.
 
 use std::fmt;
 use std::io;
@@ -13,55 +13,60 @@ use raftmq_proto::v2::Code;
 
 use crate::logging;
 
-/// The meaning of every exit code, for `--help`.
+/// The list of exit codes in `--help`.
 pub const EXIT_CODES: &str = "\
 Exit codes:
-  0  done
-  1  failed
-  2  wrong usage or configuration
-  3  not found: a topic, a consumer group, or no message within the waiting time
-  4  not available: no server could be reached, or it could not serve now; try again
-  5  exists already
- 70  a broker ended itself: its disk failed, or its data is damaged (servers only)";
+  0  success
+  1  failure
+  2  invalid usage or configuration
+  3  not found: no such topic or consumer group, or no message arrived within the wait time
+  4  not available: no server was reachable or able to serve the request; retry later
+  5  already exists
+ 70  fatal broker error: the disk failed or the data is corrupt (servers only)";
 
-/// The hint when access control refuses a call, of a stranger or of a user who may not make it.
-const SIGN_IN: &str = "RAFTMQ_ACCESS_KEY and RAFTMQ_SECRET_KEY say who you are, and policies what you may do: see `raftmq user \
-                       --help` and `raftmq policy --help`";
+/// The hint for a request that fails authentication or authorization.
+const SIGN_IN: &str = "authenticate with RAFTMQ_ACCESS_KEY and RAFTMQ_SECRET_KEY, and check the \
+                       user's policies; see `raftmq user --help` and `raftmq policy --help`";
 
-/// The hint when no broker answers. A port that demands a certificate closes connections without one.
-const CONNECT: &str = "is a broker running there? Start one with `raftmq dev`, or name the admin ports of yours with --admin \
-                       or RAFTMQ_ADMIN. For TLS, set RAFTMQ_TLS_CA and two more: see `raftmq init-security --help`";
+/// The hint for an unreachable broker. It mentions TLS, because a port that requires a client
+/// certificate closes connections that present none.
+const CONNECT: &str = "is a broker running there? Start one with `raftmq dev`, or pass your \
+                       brokers' admin addresses in --admin or RAFTMQ_ADMIN. For TLS, set \
+                       RAFTMQ_TLS_CA, RAFTMQ_TLS_CERTIFICATE and RAFTMQ_TLS_KEY; see \
+                       `raftmq init-security --help`";
 
-/// What helps when one end of a connection does not take the certificate of the other.
-pub const CERTIFICATE: &str = "renew that certificate if it has expired; otherwise the other end must trust its CA \
-                               (RAFTMQ_TLS_CA for clients, tls_ca for nodes): see docs/security.md";
+/// The hint for a TLS handshake in which one side rejects the other side's certificate.
+pub const CERTIFICATE: &str = "renew the certificate if it has expired; otherwise make the other \
+                               side trust its CA (RAFTMQ_TLS_CA for clients, tls_ca for nodes); \
+                               see docs/security.md";
 
-/// `hint` helps when nobody answers, unless the cause is a certificate.
+/// Returns the certificate hint if the connection error `cause` mentions a certificate, and `hint`
+/// otherwise.
 pub fn unless_certificate<'a>(cause: &str, hint: &'a str) -> &'a str {
     if cause.contains("certificate") { CERTIFICATE } else { hint }
 }
 
-/// An exit code other than 0.
+/// A non-zero exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// Anything that has no code of its own.
+    /// A failure that no other code covers.
     Failed = 1,
-    /// Wrong arguments or configuration.
+    /// The arguments or the configuration are invalid.
     Usage = 2,
-    /// What was asked for does not exist.
+    /// The requested resource does not exist.
     NotFound = 3,
-    /// Nobody could serve the request at the moment.
+    /// No server can serve the request at the moment.
     Unavailable = 4,
-    /// What was to be made is there already.
+    /// The resource to create already exists.
     AlreadyExists = 5,
 }
 
-/// Why a command failed, in words for whoever typed it.
+/// The user-facing error of a failed command.
 #[derive(Debug)]
 pub struct Failure {
     exit: Exit,
     message: String,
-    /// What to do next.
+    /// The suggested remedy.
     hint: Option<String>,
 }
 
@@ -83,13 +88,13 @@ impl Failure {
         self
     }
 
-    /// The same for a failure that says nothing about what to do.
+    /// Sets the hint unless the failure already has one.
     pub fn or_hint(mut self, hint: impl Into<String>) -> Self {
         self.hint.get_or_insert_with(|| hint.into());
         self
     }
 
-    /// Prints it to standard error.
+    /// Prints the failure to standard error and returns its exit code.
     pub fn report(&self) -> ExitCode {
         logging::print(&format!("error: {self}\n"));
         ExitCode::from(self.exit as u8)
@@ -125,11 +130,11 @@ impl From<AdminError> for Failure {
                 (Exit::Unavailable, Some(unless_certificate(&error.to_string(), CONNECT)))
             }
             AdminError::Unserved(_) => {
-                (Exit::Unavailable, Some("see which nodes are missing: `raftmq cluster status`"))
+                (Exit::Unavailable, Some("run `raftmq cluster status` to see which nodes are down"))
             }
             AdminError::Unknown { .. } => (
                 Exit::Unavailable,
-                Some("it may have been done; look at `raftmq cluster status` before you try again"),
+                Some("the request may have succeeded; check `raftmq cluster status` before a retry"),
             ),
             AdminError::Refused { code: tonic::Code::Unauthenticated, .. } => {
                 (Exit::Failed, Some(SIGN_IN))
@@ -159,16 +164,17 @@ impl From<CallError> for Failure {
                 Some(unless_certificate(
                     cause,
                     "is a name server or broker running there? Start both with `raftmq dev`, or \
-                     name yours with --endpoint or RAFTMQ_ENDPOINT",
+                     pass your servers' addresses in --endpoint or RAFTMQ_ENDPOINT",
                 )),
             ),
             CallError::Timeout { .. } => {
-                (Exit::Unavailable, Some("look at `raftmq cluster status`"))
+                (Exit::Unavailable, Some("check `raftmq cluster status`"))
             }
             CallError::Broken { .. } => (
                 Exit::Unavailable,
                 Some(
-                    "if that port demands TLS, set RAFTMQ_TLS_CA; otherwise look at `raftmq cluster status`",
+                    "if the port requires TLS, set RAFTMQ_TLS_CA; otherwise check \
+                     `raftmq cluster status`",
                 ),
             ),
             CallError::Refused { code, .. } => advice(*code),
@@ -183,7 +189,7 @@ impl From<CallError> for Failure {
 fn advice(code: Code) -> (Exit, Option<&'static str>) {
     match code {
         Code::TopicNotFound => {
-            (Exit::NotFound, Some("list topics with `raftmq topic list`, or create this one"))
+            (Exit::NotFound, Some("list topics with `raftmq topic list`, or create the topic"))
         }
         Code::ConsumerGroupNotFound => (
             Exit::NotFound,
@@ -191,18 +197,19 @@ fn advice(code: Code) -> (Exit, Option<&'static str>) {
         ),
         Code::Unauthorized => (Exit::Failed, Some(SIGN_IN)),
         Code::NotFound | Code::MessageNotFound | Code::OffsetNotFound => (Exit::NotFound, None),
-        // There is no leader, a disk is nearly full, or the object store does not answer; the message says which.
+        // There is no leader, a disk is nearly full, or the object store is unreachable. The
+        // server's message names the cause, so the hint must not guess.
         Code::HaNotAvailable | Code::Forbidden => {
-            (Exit::Unavailable, Some("look at `raftmq cluster status`"))
+            (Exit::Unavailable, Some("check `raftmq cluster status`"))
         }
         Code::TooManyRequests | Code::RequestTimeout | Code::ProxyTimeout => {
-            (Exit::Unavailable, Some("the server is busy; try again"))
+            (Exit::Unavailable, Some("the server is busy; retry later"))
         }
         Code::MessagePropertyConflictWithType => (
             Exit::Failed,
             Some(
-                "FIFO messages have a --message-group, DELAY ones a --delay, PRIORITY ones a --priority, LITE ones a \
-                 --lite-topic, and NORMAL ones none of these",
+                "FIFO topics require --message-group, DELAY topics --delay, PRIORITY topics \
+                 --priority and LITE topics --lite-topic; NORMAL topics accept none of these",
             ),
         ),
         Code::NotImplemented => {
@@ -227,9 +234,9 @@ impl From<SendError> for Failure {
         let attempts = error.attempts.len();
         let mut failure = Failure::from(error.last);
         failure.message = match attempts {
-            1 => format!("message {} was not sent: {}", error.message_id, failure.message),
+            1 => format!("failed to send message {}: {}", error.message_id, failure.message),
             _ => format!(
-                "message {} was not sent in {attempts} attempts: {}",
+                "failed to send message {} after {attempts} attempts: {}",
                 error.message_id, failure.message
             ),
         };
@@ -277,7 +284,7 @@ mod tests {
     fn a_message_of_the_wrong_type_is_told_with_the_options_for_each_type() {
         let (exit, hint) = advice(Code::MessagePropertyConflictWithType);
         assert_eq!(exit, Exit::Failed);
-        assert!(hint.is_some_and(|hint| hint.contains("FIFO messages have a --message-group")));
+        assert!(hint.is_some_and(|hint| hint.contains("FIFO topics require --message-group")));
     }
 
     #[test]
@@ -286,7 +293,7 @@ mod tests {
             address: "a:1".to_owned(),
             rpc: "ReceiveMessage",
             code: Code::HaNotAvailable,
-            message: "the object store does not answer".to_owned(),
+            message: "the object store is unreachable".to_owned(),
         });
         assert_eq!(failure.exit, Exit::Unavailable);
         assert!(!failure.to_string().contains("leader"), "{failure}");

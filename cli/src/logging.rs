@@ -1,4 +1,8 @@
-//! Logs on standard error, and what a panic does.
+//! Logging to standard error, and the panic hook of servers.
+//!
+//! Servers log through two bounded queues with dedicated writer threads, so that a stalled log
+//! collector does not block request handling. One queue is lossless and holds audit and fatal
+//! lines. The other drops lines when it is full. All other commands write synchronously.
 
 use std::io;
 use std::io::IsTerminal;
@@ -36,63 +40,66 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::stop;
 
-/// How log lines look.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// One JSON document a line.
+    /// One JSON document per line.
     Json,
 }
 
-/// What servers log: all that an operator wants to know. openraft tells of each message it handles
-/// at the same level, which only its developers can read.
+/// The default log filter of servers. openraft is limited to `warn`, because at `info` it logs
+/// every message that it handles, which is only useful to its developers.
 pub const SERVER: &str = "info,openraft=warn";
-/// What other commands log: only what is odd.
+/// The default log filter of commands that are not servers.
 pub const COMMAND: &str = "warn";
 
-/// The key of the setting that operators can change while a server runs.
+/// The name of the log level setting, which can be changed at run time.
 pub const LOG_LEVEL: &str = "log_level";
 
-/// How many log lines of a server wait for a slow reader. Further ones are dropped. Lines that must not be lost have a
-/// queue of the same length; when it is full, threads that log them wait.
+/// The capacity of each log queue, in lines. When full, the lossy queue drops new lines and the
+/// lossless queue blocks the logging thread.
 const WAITING_MAX: usize = 10_000;
-/// Longest wait for the reader when the process ends.
+/// The maximum time to wait for the log queues to drain when the process exits.
 const LAST_LINES_MAX: Duration = Duration::from_secs(3);
 
-/// Targets of the log lines that must not be lost: what operators changed, and why the process ends.
+/// The log targets that must not be dropped: the audit log, fatal exits and panics.
 const KEPT: [&str; 3] = ["audit", "raftmq_broker::end", module_path!()];
 
-/// Targets of warnings that openraft repeats many times a second while a node is down. The leader logs that once itself.
+/// The openraft targets that warn many times per second while a node is down. These warnings are
+/// suppressed, because the leader already logs the outage once.
 const REPEATED: [&str; 2] =
     ["openraft::core::heartbeat::worker", "openraft::engine::handler::replication_handler"];
-/// Target of the errors with which openraft answers each call after it has stopped: other nodes keep calling.
+/// The target on which openraft logs an error for each request after it has stopped. Peers keep
+/// sending requests during shutdown.
 const STOPPED: &str = "openraft::raft::raft_inner";
 
-/// What this process logs.
+/// The log filter of this process, set by `init`.
 static LOGGED: OnceLock<Logged> = OnceLock::new();
 
 struct Logged {
     filter: reload::Handle<EnvFilter, Registry>,
-    /// As it was when the process started.
+    /// The filter at startup.
     first: String,
     source: Source,
 }
 
-/// The log lines of a server that wait. Other commands write theirs at once.
+/// The log queues of a server. Unset in other commands, which write synchronously.
 static QUEUES: OnceLock<Queues> = OnceLock::new();
 
 struct Queues {
-    /// Lines that must not be lost.
+    /// The queue for lines that must not be dropped.
     kept: NonBlocking,
-    /// Counts the others that were dropped.
+    /// The number of lines that the lossy queue has dropped.
     dropped: ErrorCounter,
-    /// To drop them is to wait until everything is written.
+    /// The guards of the writer threads. Dropping them blocks until both queues are drained.
     guards: Mutex<Option<[WorkerGuard; 2]>>,
 }
 
-/// Standard error, written by threads of its own: a log collector that is stuck must not stop a server.
+/// Returns a writer that queues lines for background threads, which write them to standard error. A
+/// stalled log collector must not stall the server.
 pub fn queued_stderr() -> BoxMakeWriter {
     let queue = |is_lossy| {
         let queue = NonBlockingBuilder::default().lossy(is_lossy).buffered_lines_limit(WAITING_MAX);
@@ -114,12 +121,13 @@ fn is_new(line: &Metadata<'_>, is_stopping: bool) -> bool {
     !(is_repeated || is_late)
 }
 
-/// Whether a line must not be lost. Refused requests, the warnings of the audit log, may be: strangers can cause many.
+/// Returns whether a line must not be dropped. Audit warnings (rejected requests) may be dropped,
+/// because unauthenticated clients can cause any number of them.
 fn is_kept(line: &Metadata<'_>) -> bool {
     KEPT.contains(&line.target()) && *line.level() != Level::WARN
 }
 
-/// How many log lines were dropped because too many waited.
+/// Returns the number of log lines dropped because the lossy queue was full.
 pub fn dropped_lines() -> u64 {
     QUEUES.get().map_or(0, |queues| queues.dropped.dropped_lines() as u64)
 }
@@ -127,27 +135,28 @@ pub fn dropped_lines() -> u64 {
 /// Prints text that is not a log line to standard error.
 pub fn print(text: &str) {
     match QUEUES.get() {
-        // An error means that the process is ending already.
+        // An error means that the process is already exiting.
         Some(queues) => drop(queues.kept.clone().write_all(text.as_bytes())),
-        // Nobody may read it, which must not change the exit code.
+        // Standard error may be closed, which must not change the exit code.
         None => drop(io::stderr().write_all(text.as_bytes())),
     }
 }
 
-/// Writes the log lines that wait, and ends the log: to be called before the process ends. Gives up after some seconds if
-/// nobody reads them.
+/// Drains the log queues and shuts logging down. Call it before the process exits. Waits at most
+/// `LAST_LINES_MAX` if the reader of standard error has stalled.
 pub fn flush() {
     let Some(queues) = QUEUES.get() else { return };
-    // Locked until they are written: another thread that ends the process has to wait, too.
+    // Hold the lock until the queues are drained, so that another exiting thread waits too.
     let mut guards = queues.guards.lock();
     let Some(last) = guards.take() else { return };
     let (writing, written) = mpsc::channel::<()>();
-    // On a thread of its own: a guard that gives up says so on standard output, which may have the same reader.
+    // Drop the guards on a separate thread. A guard that times out prints to standard output, which
+    // may be blocked by the same stalled reader.
     let _ = thread::Builder::new().spawn(move || drop((last, writing)));
     let _ = written.recv_timeout(LAST_LINES_MAX);
 }
 
-/// Starts logging what `filter` lets through to `stderr`, unless RUST_LOG says otherwise.
+/// Installs the global subscriber, which writes to `stderr`. `RUST_LOG` overrides `filter`.
 pub fn init(format: LogFormat, filter: &str, stderr: BoxMakeWriter) {
     let is_server = filter == SERVER;
     let (filter, source) = match EnvFilter::try_from_default_env() {
@@ -159,7 +168,7 @@ pub fn init(format: LogFormat, filter: &str, stderr: BoxMakeWriter) {
     let (filter, handle) = reload::Layer::new(filter);
     let logs = tracing_subscriber::registry().with(filter);
     let lines = fmt::layer().with_writer(stderr);
-    // An error means that a logger is set already, which only tests can do.
+    // An error means that a subscriber is already installed, which only happens in tests.
     let _started = match format {
         LogFormat::Text => logs.with(lines.with_ansi(std::io::stderr().is_terminal())).try_init(),
         LogFormat::Json => logs.with(lines.json().flatten_event(true)).try_init(),
@@ -167,12 +176,13 @@ pub fn init(format: LogFormat, filter: &str, stderr: BoxMakeWriter) {
     let _first = LOGGED.set(Logged { filter: handle, first, source });
 }
 
-/// Servers write the audit log at every level. This replaces what `filter` says about it.
+/// Enables the audit log, overriding any `audit` directive in `filter`. Servers write the audit log
+/// at every log level.
 fn with_audit(filter: EnvFilter) -> EnvFilter {
-    filter.add_directive("audit=info".parse().expect("a directive"))
+    filter.add_directive("audit=info".parse().expect("the directive is valid"))
 }
 
-/// What this process logs, as a setting of a server.
+/// Returns the current log filter as the `log_level` setting, or `None` before `init`.
 pub fn level() -> Option<Setting> {
     let Logged { filter, first, source } = LOGGED.get()?;
     let value = filter.with_current(EnvFilter::to_string).ok()?;
@@ -182,53 +192,56 @@ pub fn level() -> Option<Setting> {
     Some(Setting { key, value, source: source.into(), after_restart: changed_from })
 }
 
-/// Changes what this process logs: `text` is a level, and others for parts of the program.
+/// Replaces the log filter. `text` has exactly one default level and any number of `target=level`
+/// directives, separated by commas.
 pub fn set_level(text: &str) -> Result<(), String> {
     let is_level = |text: &str| text.parse::<Level>().is_ok();
     let of_part = |text: &str| text.split_once('=').is_some_and(|(_, level)| is_level(level));
-    // Without a level for all, everything else would be silent.
+    // A default level is required, because all unnamed targets would be disabled without one.
     let (levels, parts): (Vec<&str>, Vec<&str>) = text.split(',').partition(|text| is_level(text));
-    // A level for lines with certain fields, in brackets, would override that of the audit log.
+    // A directive with a field filter in brackets would override the level of the audit log.
     if levels.len() != 1 || !parts.into_iter().all(of_part) || text.contains('[') {
         return Err(format!(
-            "{text:?} is not a log level: write error, warn, info, debug or trace, and others for parts of the \
-             program after it, such as info,raftmq_raft_store=debug"
+            "invalid log level {text:?}: expected error, warn, info, debug or trace, optionally \
+             followed by per-target levels, such as info,raftmq_raft_store=debug"
         ));
     }
-    // The level of openraft changes only when it is named.
+    // openraft stays at `warn` unless `text` names it explicitly.
     let filter =
         EnvFilter::try_new(format!("openraft=warn,{text}")).map_err(|it| it.to_string())?;
-    let logged = LOGGED.get().ok_or("this process does not log")?;
+    let logged = LOGGED.get().ok_or("logging is not initialized")?;
     logged.filter.reload(with_audit(filter)).map_err(|error| error.to_string())
 }
 
-/// Makes a panic end the process, whichever task it happens in: a server of which a part has
-/// vanished is worse than one that is restarted. If only tables are damaged, the process restarts itself.
+/// Installs a panic hook that aborts the process on a panic in any task, because a restart is safer
+/// than a server that has lost a task. If the panic reports a corrupt state store, the process
+/// re-executes itself to rebuild the store.
 ///
-/// No crash leaves a core dump, which would hold secret keys and messages.
+/// Also disables core dumps, which would contain secret keys and messages.
 pub fn abort_on_panic() {
     let maximum = getrlimit(Resource::Core).maximum;
-    // Linux ignores a limit of 0 if it pipes core dumps to a program. 1 byte prevents that, and is too small for a file.
+    // Linux ignores a limit of 0 when it pipes core dumps to a program. A limit of 1 byte disables
+    // piping, and is too small for a core file.
     let current = Some(maximum.unwrap_or(1).min(1));
-    // An error is impossible below the maximum.
+    // This cannot fail, because the soft limit does not exceed the hard limit.
     let _ = setrlimit(Resource::Core, Rlimit { current, maximum });
     std::panic::set_hook(Box::new(|panic| {
         let damaged = panic.payload().downcast_ref::<DamagedTables>();
         if let Some(DamagedTables(why)) = damaged.filter(|_| !stop::is_requested()) {
-            tracing::error!(why, "tables are damaged: restarting to rebuild them");
+            tracing::error!(why, "state store is corrupt; restarting to rebuild it");
             flush();
             let error = restart();
-            // Not a log line: the log has ended.
-            eprintln!("error: could not restart: {error}");
+            // Write directly, because `flush` has shut logging down.
+            eprintln!("error: failed to restart: {error}");
         }
         let backtrace = std::backtrace::Backtrace::force_capture();
-        tracing::error!(%panic, %backtrace, "panicked, the process ends");
+        tracing::error!(%panic, %backtrace, "panicked; aborting the process");
         flush();
         std::process::abort();
     }));
 }
 
-/// Replaces this process with a new run of the program, with the same arguments. Returns only if that fails.
+/// Re-executes the binary with the same arguments. Returns only on failure.
 fn restart() -> io::Error {
     match std::env::current_exe() {
         Ok(program) => Command::new(program).args(std::env::args_os().skip(1)).exec(),
@@ -243,7 +256,7 @@ mod tests {
     #[test]
     fn a_stop_logs_no_errors_of_calls_that_come_too_late() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        // Each begins at the start of the file: a line of the second one would take the place of the first.
+        // Both subscribers write at offset 0, so a line from the second would overwrite the first.
         for is_stopping in [false, true] {
             let log = file.reopen().unwrap();
             let log = log.with_filter(move |line| is_new(line, is_stopping));

@@ -1,4 +1,16 @@
-//! The raftmq binary: servers, operator commands and benchmarks.
+//! The `raftmq` binary: servers, admin commands and benchmarks.
+//!
+//! `main` parses the command line, sets up logging and runs one subcommand on a multi-threaded
+//! Tokio runtime. The servers (`dev`, `namesrv` and `broker`) run until they receive a shutdown
+//! signal, log through background threads, and abort on a panic.
+//!
+//! - `commands` and `bench` implement the subcommands.
+//! - `config` merges flags, environment variables and the TOML file into a server configuration.
+//! - `output` prints results to standard output as text or JSON. Logs, progress bars and errors go
+//!   to standard error.
+//! - `exit` defines `Failure`, the error type of every command, and the exit codes.
+//!
+//! Doc comments on clap types are the `--help` text.
 
 #![allow(rustdoc::invalid_html_tags, reason = "the doc comments of arguments are `--help` text")]
 
@@ -31,22 +43,22 @@ use crate::output::COMMON;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// RaftMQ: a message broker with one replicated log, for RocketMQ clients.
+/// RaftMQ: a Raft-replicated message broker for RocketMQ clients.
 ///
-/// Try it:
-///   raftmq dev                                  a name server and three brokers on this machine
+/// Quick start:
+///   raftmq dev                                  run a local name server and three brokers
 ///   raftmq topic create demo
 ///   raftmq message send demo 'hello'
 ///   raftmq group create readers
 ///   raftmq message receive demo --group readers
 ///   raftmq cluster status
 ///
-/// Official RocketMQ 5 clients connect to 127.0.0.1:8081, with or without TLS, those of RocketMQ 4 to
-/// 127.0.0.1:9876.
+/// Official RocketMQ 5 clients connect to 127.0.0.1:8081, with or without TLS. RocketMQ 4 clients
+/// connect to 127.0.0.1:9876.
 #[derive(Parser)]
 #[command(version, verbatim_doc_comment, after_long_help = EXIT_CODES, max_term_width = 100)]
 struct Cli {
-    /// Log lines on standard error: text or json; RUST_LOG chooses which are written
+    /// Format of the log on standard error: text or json; RUST_LOG sets the log level
     #[arg(long, value_enum, default_value_t, global = true, env = "RAFTMQ_LOG_FORMAT",
           value_name = "FORMAT", hide_possible_values = true, help_heading = COMMON)]
     log_format: LogFormat,
@@ -55,7 +67,7 @@ struct Cli {
     command: Command,
 }
 
-/// What each does is said where its arguments are.
+/// The subcommands. The help text of each is the doc comment of its `Args` struct.
 #[derive(Subcommand)]
 enum Command {
     Dev(commands::dev::DevArgs),
@@ -87,8 +99,9 @@ impl Command {
         matches!(self, Command::Dev(_) | Command::Namesrv(_) | Command::Broker(_))
     }
 
-    /// Whether it connects to servers as an operator. Only then does it need the certificates that the environment names:
-    /// new ones are made, and backups restored, while those are missing.
+    /// Returns whether the command connects to servers as an admin. Only such commands load the
+    /// certificates named in the environment, so that certificates can be generated and backups
+    /// restored while those files are missing.
     fn connects(&self) -> bool {
         match self {
             Command::InitSecurity(_) | Command::Log(_) | Command::Chaos(_) => false,
@@ -98,7 +111,8 @@ impl Command {
     }
 }
 
-/// Keeps users of this machine who are not in the group of this process from reading the files that it makes.
+/// Extends the umask so that new files are inaccessible to users other than the owner and the
+/// group.
 fn hide_files() {
     let mask = umask(Mode::RWXO);
     umask(mask | Mode::RWXO);
@@ -107,7 +121,7 @@ fn hide_files() {
 fn main() -> ExitCode {
     let cli = Cli::parse();
     if cli.command.is_server() || matches!(cli.command, Command::Backup(_)) {
-        // They hold messages and secret keys.
+        // Data directories and backups contain messages and secret keys.
         hide_files();
     }
     if cli.command.is_server() {
@@ -177,15 +191,16 @@ mod tests {
             let quoted = text.lines().flat_map(|line| line.split('`').skip(1).step_by(2));
             let lines = text.lines().chain(quoted).map(str::trim);
             for line in lines.filter(|line| line.starts_with("raftmq ")) {
-                // What stands between quotes is one word.
+                // Text in single quotes is one argument.
                 let parts = line.split('\'').zip([" ", "_"].into_iter().cycle());
                 let command: String = parts.map(|(part, space)| part.replace(' ', space)).collect();
                 let is_word = |word: &&str| !word.starts_with(['#', '|', '&', ';', '<', '>']);
                 let words = Vec::from_iter(command.split_whitespace().take_while(is_word));
                 count += 1;
-                // `--help` ends it without a complaint about what is missing.
+                // With `--help`, clap stops before it checks for missing required arguments.
                 let parsed = Cli::try_parse_from(words.iter().copied().chain(["--help"]));
-                // Another program gets the arguments of `raftmq chaos`.
+                // Only `raftmq chaos` parses successfully, because it forwards all its arguments to
+                // another program.
                 let Err(error) = parsed else { continue };
                 let has_placeholder =
                     words.iter().any(|word| word.chars().all(|letter| letter.is_ascii_uppercase()));

@@ -1,6 +1,6 @@
-//! What commands print: aligned tables for people, one JSON document a line for programs.
+//! Command output on standard output: aligned text tables, or one JSON document per line.
 //!
-//! Not here: errors and logs, which go to standard error (`exit`, `logging`).
+//! Errors and logs go to standard error; see the `exit` and `logging` modules.
 
 use std::fmt;
 use std::io;
@@ -15,30 +15,31 @@ use serde::Serialize;
 use crate::exit::Failure;
 use crate::logging;
 
-/// The heading in `--help` under which stands what many commands have.
+/// The `--help` heading for options that many commands share.
 pub const COMMON: &str = "Common options";
 
-/// Who reads the output.
+/// The output format of a command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Format {
-    /// A person.
+    /// Human-readable text.
     #[default]
     Text,
-    /// A program: JSON, one document a line.
+    /// One JSON document per line.
     Json,
 }
 
-/// The option that every command which prints data has.
+/// The `--output` option of every command that prints data.
 #[derive(Args, Clone, Copy, Debug)]
 pub struct OutputArgs {
-    /// What to print: text for people, or json with one document a line
+    /// Output format: text, or json (one document per line)
     #[arg(long, value_enum, default_value_t, global = true, value_name = "FORMAT",
           hide_possible_values = true, help_heading = COMMON)]
     pub output: Format,
 }
 
 impl OutputArgs {
-    /// Prints `value` as JSON, or what `text` makes of it.
+    /// Prints `value` as JSON, or as formatted by `text`. Exits the process if the reader has
+    /// closed standard output.
     pub fn print<T: Serialize>(
         self,
         value: &T,
@@ -47,7 +48,8 @@ impl OutputArgs {
         print(&self.line(value, text)?)
     }
 
-    /// The same for a command that has more to do than to print: it continues when the reader is gone.
+    /// Prints like `print`, but continues if the reader has closed standard output. Use it in
+    /// commands that have side effects to complete.
     pub fn report<T: Serialize>(
         self,
         value: &T,
@@ -72,7 +74,7 @@ impl OutputArgs {
     }
 }
 
-/// Prints text as it is. Ends the process when nobody reads any more: `raftmq ... | head` has seen enough.
+/// Prints `text` verbatim. Exits with code 0 on a broken pipe, as happens in `raftmq ... | head`.
 pub fn print(text: &str) -> Result<(), Failure> {
     if !write(text)? {
         logging::flush();
@@ -81,18 +83,19 @@ pub fn print(text: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns whether somebody still reads.
+/// Writes `text` to standard output. Returns `false` if the reader has closed the pipe.
 fn write(text: &str) -> Result<bool, Failure> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => Err(Failure::failed(format!("could not write to standard output: {error}"))),
+        Err(error) => Err(Failure::failed(format!("failed to write to standard output: {error}"))),
     }
 }
 
-/// Rows under headings, each column as wide as its widest cell. A heading that begins with `>`
-/// (which is not printed) stands above numbers: the column is aligned to the right.
+/// A text table in which each column is as wide as its widest cell.
+///
+/// A heading that starts with `>` marks a right-aligned numeric column. The `>` is not printed.
 pub struct Table {
     headings: Vec<&'static str>,
     rows: Vec<Vec<String>>,
@@ -104,11 +107,11 @@ impl Table {
     }
 
     pub fn row<const N: usize>(&mut self, cells: [String; N]) {
-        debug_assert_eq!(N, self.headings.len(), "a cell for each heading");
+        debug_assert_eq!(N, self.headings.len(), "a row must have one cell per heading");
         self.rows.push(cells.to_vec());
     }
 
-    /// The table, or `nothing` if it has no rows.
+    /// Renders the table, or returns `nothing` if it has no rows.
     pub fn text_or(&self, nothing: &str) -> String {
         match self.rows.is_empty() {
             true => nothing.to_owned(),
@@ -142,7 +145,7 @@ impl fmt::Display for Table {
     }
 }
 
-/// `1.5 ms`, `3.0 s`: three digits or so, as read aloud.
+/// Formats a duration with about three significant digits, such as `1.5 ms` or `3.0 s`.
 pub fn duration(duration: Duration) -> String {
     let us = duration.as_secs_f64() * 1e6;
     match us {
@@ -155,12 +158,12 @@ pub fn duration(duration: Duration) -> String {
     }
 }
 
-/// The same of milliseconds.
+/// Formats a duration given in milliseconds, such as `1.5 s` for 1500.
 pub fn duration_ms(ms: u64) -> String {
     duration(Duration::from_millis(ms))
 }
 
-/// `512 B`, `1.5 GiB`.
+/// Formats a size in binary units, such as `512 B` or `1.5 GiB`.
 pub fn bytes(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
     if bytes < 1024 {
@@ -179,12 +182,12 @@ pub fn bytes(bytes: u64) -> String {
     format!("{size:.1} {unit}")
 }
 
-/// A point in time as RFC 3339, in UTC.
+/// Formats `time` as an RFC 3339 timestamp in UTC.
 pub fn time(time: SystemTime) -> String {
     prost_types::Timestamp::from(time).to_string()
 }
 
-/// Milliseconds since 1970 as RFC 3339, in UTC.
+/// Formats Unix time in milliseconds as an RFC 3339 timestamp in UTC.
 pub fn time_ms(ms: u64) -> String {
     time(SystemTime::UNIX_EPOCH + Duration::from_millis(ms))
 }

@@ -1,7 +1,7 @@
-//! How far a long command is: one line on a terminal, rewritten in place.
+//! A single-line progress bar for long-running commands.
 //!
-//! It goes to standard error, so that it is not part of what the command prints; nothing is shown
-//! when nobody looks at it.
+//! The bar is drawn on standard error, so it does not mix with the command's output. It is hidden
+//! unless standard error is a terminal.
 
 use std::io;
 use std::io::IsTerminal;
@@ -16,20 +16,20 @@ use crate::output::OutputArgs;
 
 const BAR_WIDTH: u64 = 30;
 
-/// Takes the line away when it is dropped.
+/// A progress bar that erases its line when dropped.
 pub struct Progress {
     total: u64,
     visible: bool,
 }
 
 impl Progress {
-    /// Of `total` steps; for people only.
+    /// Creates a bar for `total` steps. The bar is hidden with `--output json`.
     pub fn new(output: OutputArgs, total: u64) -> Self {
         let visible = output.output == Format::Text && io::stderr().is_terminal();
         Self { total, visible }
     }
 
-    /// Shows that `done` steps are done.
+    /// Redraws the bar with `done` steps completed, followed by `text`.
     pub fn show(&mut self, done: u64, text: &str) {
         if self.visible {
             write(&format!("\r{}\x1b[K", line(done, self.total, text)));
@@ -45,7 +45,7 @@ impl Drop for Progress {
     }
 }
 
-/// How much of the log of a stopped node has been read.
+/// A progress bar for scanning the commit log of a stopped node, with one step per file.
 pub struct LogProgress {
     progress: Progress,
     file_count: u64,
@@ -53,14 +53,14 @@ pub struct LogProgress {
 }
 
 impl LogProgress {
-    /// Of the log in the data directory `data_dir`.
+    /// Creates a bar for the commit log in the data directory `data_dir`.
     pub fn new(output: OutputArgs, data_dir: &Path) -> Self {
         let files = std::fs::read_dir(data_dir.join("log"));
         let total = files.map_or(0, |files| files.count() as u64);
         Self { progress: Progress::new(output, total), file_count: 0, file: PathBuf::new() }
     }
 
-    /// Shows in which file `entry` is.
+    /// Advances the bar if `entry` is in a different file than the previous entry.
     pub fn show(&mut self, entry: &Inspected) {
         if entry.path != self.file {
             self.progress.show(self.file_count, &entry.path.display().to_string());
@@ -72,7 +72,7 @@ impl LogProgress {
 
 fn write(text: &str) {
     let mut err = io::stderr().lock();
-    // Progress may get lost.
+    // Progress output is best effort.
     let _written = err.write_all(text.as_bytes()).and_then(|()| err.flush());
 }
 

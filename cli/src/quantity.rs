@@ -1,4 +1,4 @@
-//! Reads quantities from options: durations, times, rates, and `key=value`.
+//! Parsers for command-line values: durations, timestamps, queue positions, rates and properties.
 
 use std::time::Duration;
 use std::time::SystemTime;
@@ -6,9 +6,10 @@ use std::time::SystemTime;
 use raftmq_proto::raftmq::Start;
 use raftmq_proto::raftmq::start::Kind;
 
-/// `500ms`, `10s`, `5m`, `2h` or `3d`.
+/// Parses an integer with a unit: `500ms`, `10s`, `5m`, `2h` or `3d`.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("{text:?} is not a duration, write it like 500ms, 10s, 5m, 2h or 3d");
+    let wrong =
+        || format!("invalid duration {text:?}: expected a value such as 500ms, 10s, 5m, 2h or 3d");
     let digits = text.trim_end_matches(|character: char| !character.is_ascii_digit());
     let unit_ms = match &text[digits.len()..] {
         "ms" => 1,
@@ -22,22 +23,24 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     count.checked_mul(unit_ms).map(Duration::from_millis).ok_or_else(wrong)
 }
 
-/// The same, but longer than 0: a loop without a pause would keep the processors busy.
+/// Parses a non-zero duration. An interval of 0 would turn a polling loop into a busy loop.
 pub fn interval(text: &str) -> Result<Duration, String> {
     match duration(text)? {
-        Duration::ZERO => Err("an interval must be longer than 0".to_owned()),
+        Duration::ZERO => Err("the interval must be greater than 0".to_owned()),
         interval => Ok(interval),
     }
 }
 
-/// A point in time, RFC 3339.
+/// Parses an RFC 3339 timestamp.
 pub fn time(text: &str) -> Result<SystemTime, String> {
-    let wrong = || format!("{text:?} is not a time, write it like 2026-01-31T10:00:00Z");
+    let wrong =
+        || format!("invalid time {text:?}: expected RFC 3339, such as 2026-01-31T10:00:00Z");
     let timestamp: prost_types::Timestamp = text.parse().map_err(|_| wrong())?;
     SystemTime::try_from(timestamp).map_err(|_| wrong())
 }
 
-/// `first`, `last`, or a point in time: the first message stored then or later.
+/// Parses a queue position: `first`, `last`, or an RFC 3339 timestamp, which selects the first
+/// message stored at or after that time.
 pub fn position(text: &str) -> Result<Start, String> {
     let (kind, timestamp_ms) = match text {
         "first" => (Kind::First, 0),
@@ -46,7 +49,8 @@ pub fn position(text: &str) -> Result<Start, String> {
             Kind::Timestamp,
             since_1970_ms(self::time(time).map_err(|_| {
                 format!(
-                    "{text:?} is not a place, write first, last or a time like 2026-01-31T10:00:00Z"
+                    "invalid position {text:?}: expected first, last or an RFC 3339 timestamp \
+                     such as 2026-01-31T10:00:00Z"
                 )
             })?)?,
         ),
@@ -54,32 +58,32 @@ pub fn position(text: &str) -> Result<Start, String> {
     Ok(Start { kind: kind.into(), timestamp_ms })
 }
 
-/// Milliseconds since 1970, which must be later.
+/// Converts `time` to Unix time in milliseconds. Fails unless the result is positive.
 pub fn since_1970_ms(time: SystemTime) -> Result<u64, String> {
     match time.duration_since(SystemTime::UNIX_EPOCH).map(|since| since.as_millis()) {
         Ok(ms @ 1..) => u64::try_from(ms).map_err(|error| error.to_string()),
-        Ok(0) | Err(_) => Err("a time must be after 1970".to_owned()),
+        Ok(0) | Err(_) => Err("the time must be after 1970-01-01T00:00:00Z".to_owned()),
     }
 }
 
-/// By the clock of this machine, which may be wrong.
+/// Returns the Unix time in milliseconds according to the local clock, which may be skewed.
 pub fn now_ms() -> u64 {
     since_1970_ms(SystemTime::now()).unwrap_or_default()
 }
 
-/// `100/s`.
+/// Parses a positive per-second rate such as `100/s`.
 pub fn rate(text: &str) -> Result<u32, String> {
     match text.strip_suffix("/s").map(str::parse) {
         Some(Ok(rate @ 1..)) => Ok(rate),
-        _ => Err(format!("{text:?} is not a rate, write it like 100/s")),
+        _ => Err(format!("invalid rate {text:?}: expected a positive rate such as 100/s")),
     }
 }
 
-/// `key=value`, split at the first `=`.
+/// Parses `key=value`, splitting at the first `=`.
 pub fn property(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err(format!("{text:?} is not a property, write key=value")),
+        _ => Err(format!("invalid property {text:?}: expected key=value")),
     }
 }
 
@@ -114,7 +118,7 @@ mod tests {
         assert_eq!(place("first"), Ok((Kind::First, 0)));
         assert_eq!(place("last"), Ok((Kind::Last, 0)));
         assert_eq!(place("2021-01-01T00:00:00Z"), Ok((Kind::Timestamp, 1_609_459_200_000)));
-        assert!(place("middle").unwrap_err().contains("write first, last or a time"));
+        assert!(place("middle").unwrap_err().contains("expected first, last or an RFC 3339"));
         assert!(place("1960-01-01T00:00:00Z").is_err());
     }
 

@@ -1,4 +1,4 @@
-//! The one metrics recorder of the process. All nodes of `raftmq dev` share it.
+//! The process-wide Prometheus metrics recorder. All nodes of `raftmq dev` share it.
 
 use std::time::Duration;
 
@@ -9,21 +9,23 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use crate::exit::Failure;
 use crate::logging;
 
-/// How often histograms are folded together when nobody scrapes them.
+/// The interval at which buffered histogram samples are aggregated, so that they do not accumulate
+/// when the metrics are not scraped.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// 50 us (a call answered from memory) to 10 s, three steps a decade.
+/// Buckets from 50 us (a request served from memory) to 10 s, about three per decade.
 const SECONDS: [f64; 16] = [
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
     1.0, 2.5, 10.0,
 ];
-/// As RocketMQ's `rocketmq_rpc_latency`, so that dashboards keep working.
+/// The buckets of RocketMQ's `rocketmq_rpc_latency`, so that existing dashboards keep working.
 const MILLISECONDS: [f64; 9] = [1.0, 3.0, 5.0, 7.0, 10.0, 100.0, 1_000.0, 2_000.0, 3_000.0];
-/// For counts of things taken together, such as messages in a batch.
+/// Buckets for batch sizes, such as the number of messages in a log entry.
 const COUNTS: [f64; 13] =
     [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1_024.0, 2_048.0, 4_096.0];
 
-/// Installs the recorder. Bounds of histograms go by the unit at the end of the name.
+/// Installs the global recorder and spawns its upkeep task. The suffix of a histogram's name
+/// selects its buckets.
 pub fn install() -> Result<PrometheusHandle, Failure> {
     let suffix = |unit: &str| Matcher::Suffix(unit.to_owned());
     let handle = PrometheusBuilder::new()
@@ -33,7 +35,7 @@ pub fn install() -> Result<PrometheusHandle, Failure> {
         .and_then(|builder| builder.set_buckets_for_metric(suffix("_per_entry"), &COUNTS))
         .and_then(|builder| builder.set_buckets_for_metric(suffix("_per_flush"), &COUNTS))
         .and_then(PrometheusBuilder::install_recorder)
-        .map_err(|error| Failure::failed(format!("could not set up metrics: {error}")))?;
+        .map_err(|error| Failure::failed(format!("failed to set up metrics: {error}")))?;
     let upkeep = handle.clone();
     tokio::spawn(async move {
         let mut ticks = tokio::time::interval(UPKEEP_INTERVAL);

@@ -1,4 +1,4 @@
-//! When a server is asked to stop, or to reload its certificates.
+//! Signal handling for graceful shutdown (SIGTERM, SIGINT) and certificate reloads (SIGHUP).
 
 use std::future::Future;
 use std::sync::atomic::AtomicBool;
@@ -13,15 +13,15 @@ use crate::logging;
 
 static IS_REQUESTED: AtomicBool = AtomicBool::new(false);
 
-/// Whether this process was asked to stop.
+/// Returns whether this process has received a shutdown signal.
 pub fn is_requested() -> bool {
     IS_REQUESTED.load(Ordering::Relaxed)
 }
 
-/// Starts to listen for SIGTERM and Ctrl-C, before anything is started that they should stop.
+/// Installs the signal handlers. Call it before starting anything that needs a graceful shutdown.
 ///
-/// The returned future resolves with the first of them; the second one ends the process at once. SIGHUP reloads
-/// certificates.
+/// The returned future resolves on the first SIGTERM or SIGINT. A second signal exits the process
+/// immediately. SIGHUP reloads the TLS certificates.
 pub fn requested() -> Result<impl Future<Output = ()>, Failure> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -31,8 +31,8 @@ pub fn requested() -> Result<impl Future<Output = ()>, Failure> {
         let mut tell = Some(tell);
         loop {
             tokio::select! {
-                _ = terminate.recv() => info!("SIGTERM received, stopping"),
-                _ = interrupt.recv() => info!("interrupted, stopping; once more to stop at once"),
+                _ = terminate.recv() => info!("received SIGTERM; shutting down"),
+                _ = interrupt.recv() => info!("received SIGINT; shutting down (repeat to force)"),
                 _ = hangup.recv() => {
                     raftmq_listener::reload();
                     continue;
@@ -40,9 +40,9 @@ pub fn requested() -> Result<impl Future<Output = ()>, Failure> {
             }
             IS_REQUESTED.store(true, Ordering::Relaxed);
             match tell.take() {
-                // An error means that the command has ended meanwhile.
+                // An error means that the command has already finished.
                 Some(tell) => drop(tell.send(())),
-                // 128 + SIGINT, as shells report it.
+                // The exit code is 128 + SIGINT, following the shell convention.
                 None => {
                     logging::flush();
                     std::process::exit(130)
@@ -51,7 +51,7 @@ pub fn requested() -> Result<impl Future<Output = ()>, Failure> {
         }
     });
     Ok(async move {
-        // The sender is never dropped unused.
+        // The sender is never dropped without sending.
         let _told = told.await;
     })
 }

@@ -1,6 +1,6 @@
-//! What the documentation names exists: files, functions, tests, and the pages that it links to.
+//! Checks that the files, functions, tests and link targets named in the documentation exist.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where it fails")]
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -18,7 +18,7 @@ fn every_file_named_in_the_documentation_exists() {
             }
         }
     }
-    assert!(missing.is_empty(), "there is no such file:\n{}", missing.join("\n"));
+    assert!(missing.is_empty(), "missing files:\n{}", missing.join("\n"));
 }
 
 #[test]
@@ -32,7 +32,7 @@ fn every_test_program_named_in_the_documentation_exists() {
         let text = fs::read_to_string(&page).unwrap();
         for rest in text.split("--test ").skip(1) {
             let name = rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap();
-            assert!(exists(name), "{}: there is no test program {name}", page.display());
+            assert!(exists(name), "{}: test target {name} does not exist", page.display());
         }
     }
 }
@@ -51,7 +51,7 @@ fn every_function_and_test_named_in_the_message_path_exists() {
         .filter(|(path, name)| !defines(path, name))
         .map(|(path, name)| format!("{path}::{name}"))
         .collect();
-    assert!(missing.is_empty(), "there is no such function or test:\n{}", missing.join("\n"));
+    assert!(missing.is_empty(), "missing functions or tests:\n{}", missing.join("\n"));
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn the_last_column_of_the_message_path_names_tests() {
         .flat_map(|cell| cell.split('`').skip(1).step_by(2))
         .filter(|named| !named.split_once("::").is_some_and(|(path, name)| is_test(path, name)))
         .collect();
-    assert!(wrong.is_empty(), "these are no tests:\n{}", wrong.join("\n"));
+    assert!(wrong.is_empty(), "these names are not tests:\n{}", wrong.join("\n"));
 }
 
 #[test]
@@ -81,17 +81,18 @@ fn every_link_leads_to_a_file_and_a_heading() {
             }
         }
     }
-    assert!(broken.is_empty(), "these links lead nowhere:\n{}", broken.join("\n"));
+    assert!(broken.is_empty(), "broken links:\n{}", broken.join("\n"));
 }
 
 #[test]
 fn the_chinese_readme_says_what_the_english_one_says() {
     let (english, chinese) = (untranslated("README.md"), untranslated("README.zh-CN.md"));
     let different: Vec<_> = english.symmetric_difference(&chinese).map(String::as_str).collect();
-    assert!(different.is_empty(), "only one of them has:\n{}", different.join("\n"));
+    assert!(different.is_empty(), "present in only one README:\n{}", different.join("\n"));
 }
 
-/// What is the same in every language: commands, names, links, numbers, and how many headings there are.
+/// Returns the language-independent parts of a page: commands, names, links, numbers and the
+/// heading count.
 fn untranslated(page: &str) -> BTreeSet<String> {
     let page = root().join(page);
     let text = fs::read_to_string(&page).unwrap();
@@ -112,7 +113,7 @@ fn links(text: &str) -> impl Iterator<Item = &str> {
     text.split("](").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0))
 }
 
-/// Whether a page has a heading with this anchor, which is made as GitHub does.
+/// Returns whether `page` has a heading with this anchor, derived by GitHub's rules.
 fn has_heading(page: &Path, anchor: &str) -> bool {
     let text = fs::read_to_string(page).unwrap();
     text.lines().filter(|line| line.starts_with('#')).any(|line| {
@@ -121,13 +122,14 @@ fn has_heading(page: &Path, anchor: &str) -> bool {
     })
 }
 
-/// Whether the file defines a function of this name.
+/// Returns whether the file at `path` defines a function called `name`.
 fn defines(path: &str, name: &str) -> bool {
     let Ok(source) = fs::read_to_string(root().join(path)) else { return false };
     ["(", "<"].iter().any(|next| source.contains(&format!("fn {name}{next}")))
 }
 
-/// Whether the file defines a test of this name: its attribute stands on the line before.
+/// Returns whether the file at `path` defines a function called `name` with a test attribute on the
+/// preceding line.
 fn is_test(path: &str, name: &str) -> bool {
     let Ok(source) = fs::read_to_string(root().join(path)) else { return false };
     let lines: Vec<&str> = source.lines().map(str::trim).collect();
@@ -156,7 +158,7 @@ fn pages() -> Vec<PathBuf> {
     pages
 }
 
-/// What stands between backquotes, outside blocks of code.
+/// Returns the inline code spans of `page`, skipping fenced code blocks.
 fn quoted(page: &Path) -> Vec<String> {
     let text = fs::read_to_string(page).unwrap();
     let mut in_block = false;
@@ -171,7 +173,7 @@ fn quoted(page: &Path) -> Vec<String> {
     quoted
 }
 
-/// The root of the repository.
+/// Returns the root directory of the repository.
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }

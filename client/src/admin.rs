@@ -1,4 +1,5 @@
-//! Calls on the admin port of any node of a broker group; what needs the leader is relayed to it.
+//! A client for the admin service. It can use any node of a broker group, because nodes forward
+//! requests to the leader when necessary.
 
 use std::error::Error;
 use std::fmt;
@@ -29,14 +30,16 @@ use super::error::find;
 use super::error::root_cause;
 use super::link::channel;
 
-/// Longer than an election takes, so that a call in the middle of one succeeds.
+/// The default request timeout. It exceeds the duration of an election, so that a request succeeds
+/// during one.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest wait for any answer of a node. One that is silent for longer hangs, and the next one is asked.
+/// The timeout of the liveness probe. A node that does not respond in time is considered hung, and
+/// the next node is tried.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// The longest answer lists every topic there is.
+/// The maximum size of a response. The largest response is the list of all topics.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
-/// A call of the admin service, such as `AdminClient::list_topics`.
+/// A method of the admin service, such as `AdminClient::list_topics`.
 pub trait AdminCall<Req, Res>:
     AsyncFn(&mut AdminClient<Channel>, Request<Req>) -> Result<Response<Res>, Status>
 {
@@ -47,57 +50,58 @@ impl<Req, Res, F> AdminCall<Req, Res> for F where
 {
 }
 
-/// Admin ports, tried in order until one answers.
+/// An admin client that tries a list of admin ports in order until one responds.
 #[derive(Clone, Debug)]
 pub struct Admin {
     addresses: Vec<String>,
-    /// Position of the address to ask first: the one after the last that did not answer. A node that hangs would delay each
-    /// call by seconds.
+    /// The index of the address to try first, which follows the last unresponsive address.
+    /// Otherwise a hung node would delay every request by seconds.
     first: Arc<AtomicUsize>,
     timeout: Duration,
     credentials: Option<Credentials>,
-    /// The broker group that calls are about. `None`: that of the node that answers.
+    /// The broker group that requests target, or `None` for the group of the responding node.
     broker_group: Option<String>,
 }
 
-/// An admin call that failed.
+/// The error of a failed admin request.
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
-    /// No address answered. Nothing was done.
-    #[error("no broker answers: {}", Causes(.0))]
+    /// No address responded. The request had no effect.
+    #[error("no broker is reachable: {}", Causes(.0))]
     Unreachable(
-        /// Each address with what went wrong there.
+        /// Each address that was tried, with its error.
         Vec<(String, String)>,
     ),
-    /// Some address answered, and nobody can serve the call now, mostly for lack of a leader. Nothing was done.
-    #[error("no broker can do this now: {}", Causes(.0))]
+    /// At least one node responded, but none can serve the request now, usually because there is no
+    /// leader. The request had no effect.
+    #[error("no broker can serve the request now: {}", Causes(.0))]
     Unserved(
-        /// Each address with what it said, or what went wrong there.
+        /// Each address that was tried, with its error.
         Vec<(String, String)>,
     ),
-    /// A broker was reached and did not answer in time, or failed: the call may have been done.
-    #[error("{address} did not complete the call: {message}")]
+    /// A broker was reached but timed out or failed. The request may have taken effect.
+    #[error("{address} did not complete the request: {message}")]
     Unknown {
-        /// Who was asked.
+        /// The broker, as `host:port`.
         address: String,
-        /// What is known.
+        /// A description of the failure.
         message: String,
     },
-    /// A broker answered with a refusal, whose text says what to do.
+    /// A broker rejected the request. The message describes the remedy.
     #[error("{message}")]
     Refused {
-        /// Who was asked.
+        /// The broker, as `host:port`.
         address: String,
-        /// The kind of refusal.
+        /// The gRPC status code.
         code: tonic::Code,
-        /// The server's text.
+        /// The server's error message.
         message: String,
     },
-    /// An address is not `host:port`.
+    /// An address is not in the form `host:port`.
     #[error(transparent)]
     Address(CallError),
-    /// No request can name this broker group. Nobody was asked.
-    #[error("broker group {0:?} cannot be asked for: its name has characters that are not ASCII")]
+    /// The name of the broker group cannot be sent in a request header. No request was sent.
+    #[error("invalid broker group name {0:?}: only ASCII characters are allowed")]
     BrokerGroup(String),
 }
 
@@ -114,33 +118,35 @@ impl fmt::Display for Causes<'_> {
 }
 
 impl Admin {
-    /// `addresses` are `host:port`, at least one.
+    /// Creates a client for `addresses`, which must contain at least one `host:port`.
     pub fn new(addresses: Vec<String>) -> Self {
         let (first, credentials) = (Arc::default(), super::credentials());
         Self { addresses, first, timeout: TIMEOUT, credentials, broker_group: None }
     }
 
-    /// The same for another broker group of the cluster.
+    /// Returns a client that targets the named broker group of the cluster.
     pub fn of_broker_group(&self, name: impl Into<String>) -> Self {
         Self { broker_group: Some(name.into()), ..self.clone() }
     }
 
-    /// The same for a broker group as [`Self::each`] names it.
+    /// Returns a client that targets a broker group as named by [`Self::each`]. An empty name keeps
+    /// the current target.
     pub fn of_part(&self, name: &str) -> Self {
         if name.is_empty() { self.clone() } else { self.of_broker_group(name) }
     }
 
-    /// The broker group that was chosen.
+    /// Returns the selected broker group, if any.
     pub fn broker_group(&self) -> Option<&str> {
         self.broker_group.as_deref().filter(|name| !name.is_empty())
     }
 
-    /// The same for the node that answers first: for its broker group, unless one was chosen.
+    /// Returns a client that targets only the broker group of the first responding node, unless a
+    /// group is already selected.
     pub fn of_node(&self) -> Self {
         self.of_broker_group(self.broker_group.clone().unwrap_or_default())
     }
 
-    /// The same for each broker group of the cluster, or for the one that was chosen.
+    /// Returns one client per broker group of the cluster, or one client for the selected group.
     pub async fn by_broker_group(&self) -> Vec<Self> {
         let broker_groups = self.broker_groups_to_ask().await;
         match broker_groups.is_empty() {
@@ -149,17 +155,17 @@ impl Admin {
         }
     }
 
-    /// The same with another timeout for each answer.
+    /// Sets the timeout of each request.
     pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
 
-    /// Every address, to ask each of them.
+    /// Returns the configured admin addresses.
     pub fn addresses(&self) -> &[String] {
         &self.addresses
     }
 
-    /// Asks the addresses in turn until one answers, be it with a refusal.
+    /// Sends `request` to the addresses in order until one handles or rejects it.
     ///
     /// ```no_run
     /// # use raftmq_client::Admin;
@@ -173,16 +179,18 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// [`AdminError`]. A call that may have been done is not repeated elsewhere.
+    /// Returns an [`AdminError`]. A request that may have taken effect is not retried on another
+    /// node.
     pub async fn call<Req: Clone, Res>(
         &self,
         request: Req,
         call: impl AdminCall<Req, Res>,
     ) -> Result<Res, AdminError> {
         let broker_group = self.broker_group.as_ref().map(|name| {
-            // Without it, the group that answers would do what is meant for another one.
+            // An invalid name must fail, because without the header the responding node would apply
+            // the request to its own broker group.
             let value = name.parse::<AsciiMetadataValue>().ok();
-            // Other bytes would be sent, and not be understood.
+            // Parsing accepts non-ASCII bytes, but the server cannot decode them.
             value.filter(|_| name.is_ascii()).ok_or_else(|| AdminError::BrokerGroup(name.clone()))
         });
         let broker_group = broker_group.transpose()?;
@@ -210,7 +218,7 @@ impl Admin {
                 Ok(Ok(response)) => {
                     let broker_groups = header(response.metadata(), MISSING_HEADER);
                     if !broker_groups.is_empty() {
-                        warn!(broker_groups, "not reached: they apply the change later");
+                        warn!(broker_groups, "unreachable groups will apply the change later");
                     }
                     return Ok(response.into_inner());
                 }
@@ -223,7 +231,7 @@ impl Admin {
                     Verdict::Final(error) => return Err(error),
                 },
                 Err(_) => {
-                    let message = format!("no answer within {:?}", self.timeout);
+                    let message = format!("no response within {:?}", self.timeout);
                     return Err(AdminError::Unknown { address: address.clone(), message });
                 }
             }
@@ -234,16 +242,19 @@ impl Admin {
         })
     }
 
-    /// The broker groups of the cluster. None when the asked node does not know any other.
+    /// Returns the broker groups of the cluster, or an empty list if the node knows no group other
+    /// than its own.
     pub async fn broker_groups(&self) -> Vec<BrokerGroup> {
         let request = ListBrokerGroupsRequest {};
         let listed = self.call(request, AdminClient::list_broker_groups).await;
-        // The call that needs the list fails as well, and reports why.
+        // Ignore errors, because the request that needs the list will fail too and report the
+        // cause.
         let broker_groups = listed.map_or_else(|_| Vec::new(), |listed| listed.groups);
         if broker_groups.len() > 1 { broker_groups } else { Vec::new() }
     }
 
-    /// The broker groups to ask one by one. None when one was chosen, or there is only one.
+    /// Returns the broker groups to query individually, or an empty list if a group is selected or
+    /// there is only one.
     async fn broker_groups_to_ask(&self) -> Vec<BrokerGroup> {
         match self.broker_group {
             Some(_) => Vec::new(),
@@ -251,11 +262,12 @@ impl Admin {
         }
     }
 
-    /// Asks every broker group; returns each answer with its name. The name is empty when there is only one. Groups that do
-    /// not have what the request is about are left out, and so are those that do not answer.
+    /// Sends a query to every broker group, and returns each response with the group's name, which
+    /// is empty if there is only one group. Omits groups that fail or do not have the requested
+    /// resource.
     ///
     /// # Errors
-    /// None has it, or none answers.
+    /// Returns an error if no broker group responds successfully.
     pub async fn each<Req: Clone, Res>(
         &self,
         request: Req,
@@ -264,10 +276,12 @@ impl Admin {
         gather(self.ask_each(request, call).await, false)
     }
 
-    /// The same for a change, which every group that has it must carry out.
+    /// Sends a change to every broker group, and requires each group that has the resource to apply
+    /// it.
     ///
     /// # Errors
-    /// None has it, or one has not carried it out. Others may have.
+    /// Returns an error if no broker group has the resource, or if any group fails. Other groups
+    /// may have applied the change.
     pub async fn everywhere<Req: Clone, Res>(
         &self,
         request: Req,
@@ -291,7 +305,7 @@ impl Admin {
         broker_groups.into_iter().map(|it| it.name).zip(answers).collect()
     }
 
-    /// Asks one broker group after the other, until one has what the request is about.
+    /// Sends `request` to one broker group after another, until one has the requested resource.
     ///
     /// # Errors
     /// See [`Self::call`].
@@ -314,10 +328,11 @@ impl Admin {
     }
 }
 
-/// What each broker group says.
+/// The result from each broker group, with the group's name.
 pub type Answers<T> = Vec<(String, Result<T, AdminError>)>;
 
-/// Leaves out the groups that do not have what was asked for, and those that failed unless `needs_all`.
+/// Collects the successful results. Skips broker groups that do not have the requested resource,
+/// and groups that failed unless `needs_all` is set.
 ///
 /// # Errors
 /// See [`Admin::each`] and, with `needs_all`, [`Admin::everywhere`].
@@ -331,7 +346,7 @@ pub fn gather<T>(answers: Answers<T>, needs_all: bool) -> Result<Vec<(String, T)
             }
             Err(error) => {
                 if !broker_group.is_empty() {
-                    warn!(broker_group, %error, "the output lacks this broker group");
+                    warn!(broker_group, %error, "broker group failed; omitting it from the output");
                 }
                 failure = Some(error);
             }
@@ -344,28 +359,29 @@ pub fn gather<T>(answers: Answers<T>, needs_all: bool) -> Result<Vec<(String, T)
 }
 
 impl AdminError {
-    /// Whether a broker says that it does not have what the call is about.
+    /// Returns whether a broker reported that the requested resource does not exist.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Refused { code: tonic::Code::NotFound, .. })
     }
 }
 
-/// Whether anybody answers, or why not. A process that hangs still takes connections, and may do later what it was asked:
-/// this asks for something that admin ports do not have, and any answer will do.
+/// Checks that the node responds, and returns the cause otherwise. A hung process still accepts
+/// connections and could execute a request much later. The probe therefore uses an RPC that admin
+/// ports do not implement, and accepts any response.
 async fn greet(channel: Channel, limit: Duration) -> Result<(), String> {
     let mut stranger = NameServerClient::new(channel);
     match tokio::time::timeout(limit, stranger.list_routes(ListRoutesRequest {})).await {
-        // What comes from the other end has no source here.
+        // A status from the server has no source, unlike a local transport error.
         Ok(Err(status)) => status.source().map_or(Ok(()), |error| Err(root_cause(error))),
         Ok(Ok(_)) => Ok(()),
-        Err(_) => Err(format!("no answer within {limit:?}")),
+        Err(_) => Err(format!("no response within {limit:?}")),
     }
 }
 
 enum Verdict {
-    /// Nothing was done there.
+    /// The request did not reach an admin service and had no effect.
     TryNext(String),
-    /// The same, and a broker said so.
+    /// A broker responded that it is unavailable, and the request had no effect.
     NotNow(String),
     Final(AdminError),
 }
@@ -377,10 +393,11 @@ fn judge(address: &str, status: &Status) -> Verdict {
     let address = address.to_owned();
     let message = status.message().to_owned();
     match status.code() {
-        // Said by a server that has no leader to relay to: another node may know one.
+        // The node has no leader to forward to, but another node may have one.
         tonic::Code::Unavailable => Verdict::NotNow(message),
         tonic::Code::Unimplemented => Verdict::TryNext(format!(
-            "it answers, but does not know this call: it is not an admin port, or older than raftmq {} and needs an upgrade",
+            "the server does not implement this RPC: either this is not an admin port, or the \
+             server is older than raftmq {} and needs an upgrade",
             env!("CARGO_PKG_VERSION")
         )),
         tonic::Code::DeadlineExceeded | tonic::Code::Cancelled | tonic::Code::Unknown => {
@@ -406,18 +423,18 @@ mod tests {
         let parts = [("a".to_owned(), 1)];
         assert_eq!(gathered(tonic::Code::Internal, false).unwrap(), parts);
         assert!(gathered(tonic::Code::Internal, true).is_err());
-        assert_eq!(gathered(tonic::Code::NotFound, true).unwrap(), parts, "it has no such topic");
+        assert_eq!(gathered(tonic::Code::NotFound, true).unwrap(), parts, "NotFound is skipped");
     }
 
     #[tokio::test]
     async fn every_address_that_was_tried_is_named() {
-        // Ports 1 and 2 are nobody's.
+        // Nothing listens on ports 1 and 2.
         let admin = Admin::new(vec!["127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned()]);
         let listed = admin.call(ListTopicsRequest::default(), AdminClient::list_topics);
         let error = listed.await.unwrap_err().to_string();
         assert_eq!(
             error,
-            "no broker answers: 127.0.0.1:1 (Connection refused (os error 111)), \
+            "no broker is reachable: 127.0.0.1:1 (Connection refused (os error 111)), \
              127.0.0.1:2 (Connection refused (os error 111))"
         );
     }
@@ -433,7 +450,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_group_that_cannot_be_named_is_not_taken_for_the_one_that_answers() {
-        // With a dash as word processors write it.
+        // The name contains an en dash, as word processors insert.
         let admin = Admin::new(vec!["127.0.0.1:1".to_owned()]).of_broker_group("broker\u{2013}b");
         let listed = admin.call(ListTopicsRequest::default(), AdminClient::list_topics);
         assert!(matches!(listed.await, Err(AdminError::BrokerGroup(_))));

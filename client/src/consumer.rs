@@ -1,5 +1,5 @@
-//! Receives and acknowledges messages of one topic for one consumer group, as the simple consumer
-//! of official clients does: the caller decides when to receive and when to acknowledge.
+//! A consumer of one topic for one consumer group. As with the official `SimpleConsumer`, the
+//! caller decides when to receive and when to acknowledge.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -28,34 +28,36 @@ use super::links::Links;
 use super::links::first_answer;
 use super::message::resource;
 
-/// Messages in one answer; servers give no more.
+/// The maximum number of messages that servers return in one response.
 const BATCH_MAX: i32 = 32;
-/// How long one broker group of several is asked for messages.
+/// The long-polling time per broker group when polling several groups round-robin.
 const TURN: Duration = Duration::from_millis(100);
-/// Servers do not wait less for a message, whatever they are asked.
+/// The minimum long-polling time that a server may apply, even if the request specifies less.
 const SERVER_WAIT_MIN: Duration = Duration::from_secs(5);
 
-/// How a [`Consumer`] is to work.
+/// The configuration of a [`Consumer`].
 #[derive(Clone, Debug)]
 pub struct ConsumerOptions {
-    /// Servers to ask for the route, `host:port`, tried in order.
+    /// The servers to query for the route, as `host:port`. They are tried in order.
     pub endpoints: Vec<String>,
     /// The topic to receive from.
     pub topic: String,
-    /// The consumer group to receive for.
+    /// The consumer group.
     pub group: String,
-    /// `*` for all messages, or tags: `a || b`.
+    /// The tag filter: `*` for all messages, or a list such as `a || b`.
     pub filter: String,
-    /// Only messages for which this SQL expression is true; then `filter` does not count.
+    /// An SQL filter expression. If it is set, `filter` is ignored.
     pub sql: Option<String>,
-    /// The lite topics to subscribe to, of a topic of such; none for any other.
+    /// The lite topics to subscribe to. It must be empty unless the topic has the type LITE.
     pub lite_topics: Vec<String>,
-    /// What is received stays invisible to others for as long as this consumer lives, as for official push consumers.
+    /// Whether received messages stay invisible to other consumers for as long as this consumer is
+    /// alive, as with the official push consumers.
     pub auto_renew: bool,
 }
 
 impl ConsumerOptions {
-    /// All messages, as official clients do.
+    /// Creates options that subscribe to all messages, which is the default of the official
+    /// clients.
     pub fn new(endpoints: Vec<String>, topic: impl Into<String>, group: impl Into<String>) -> Self {
         Self {
             endpoints,
@@ -69,14 +71,15 @@ impl ConsumerOptions {
     }
 }
 
-/// What one receive asks for.
+/// The parameters of one receive request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReceiveOptions {
-    /// 1 to 32 messages.
+    /// The maximum number of messages, from 1 to 32.
     pub count_max: u32,
-    /// How long the server waits for a first message. Servers bring it into 5 s to 20 s.
+    /// The long-polling timeout. Servers may clamp it to between 5 s and 20 s.
     pub wait: Duration,
-    /// How long what is received stays invisible to others, 10 s to 12 h; not with [`ConsumerOptions::auto_renew`].
+    /// The time for which received messages stay invisible to other consumers, from 10 s to 12 h.
+    /// It is ignored with [`ConsumerOptions::auto_renew`].
     pub invisible: Duration,
 }
 
@@ -86,18 +89,19 @@ impl Default for ReceiveOptions {
     }
 }
 
-/// The answer to one receive.
+/// The result of one receive request.
 #[derive(Clone, Debug)]
 pub struct Received {
-    /// None when no message came in time.
+    /// The received messages. It is empty if the long poll timed out.
     pub deliveries: Vec<Delivery>,
-    /// The broker that answered.
+    /// The name of the broker that responded.
     pub broker_name: String,
-    /// That broker's address.
+    /// The address of the broker that responded.
     pub address: String,
 }
 
-/// Receives from one topic for one group. Shared by reference between any number of tasks.
+/// A consumer of one topic for one consumer group. It can be shared by reference between any number
+/// of tasks.
 pub struct Consumer {
     pub(crate) options: ConsumerOptions,
     pub(crate) links: Links,
@@ -106,11 +110,11 @@ pub struct Consumer {
 }
 
 impl Consumer {
-    /// Asks for the route, and exchanges settings with the first broker of it that answers.
+    /// Queries the route, and opens a session with the first broker that responds.
     ///
     /// # Errors
-    /// [`CallError`] when no endpoint knows the topic, the group does not exist, or no broker
-    /// answers.
+    /// Returns a [`CallError`] if no endpoint has a route for the topic, the consumer group does
+    /// not exist, or no broker responds.
     pub async fn start(options: ConsumerOptions) -> Result<Self, CallError> {
         let client_type = match options.lite_topics.is_empty() {
             true => ClientType::SimpleConsumer,
@@ -128,7 +132,8 @@ impl Consumer {
         Ok(consumer)
     }
 
-    /// Any node of a broker group takes it for the whole group. Each group has messages of its own.
+    /// Subscribes to the lite topics in every broker group, because each group stores different
+    /// messages. Any node accepts the subscription for its whole group.
     async fn subscribe_lite(&self) -> Result<(), CallError> {
         let request = SyncLiteSubscriptionRequest {
             action: LiteSubscriptionAction::CompleteAdd.into(),
@@ -150,28 +155,30 @@ impl Consumer {
         Ok(())
     }
 
-    /// The name brokers know this consumer by.
+    /// Returns the client ID by which brokers identify this consumer.
     pub fn client_id(&self) -> &str {
         self.links.client_id()
     }
 
-    /// The route as it is known now.
+    /// Returns the currently cached route.
     pub fn route(&self) -> Arc<Route> {
         self.links.route.current()
     }
 
-    /// Asks one broker for messages; queues take turns from call to call.
+    /// Receives messages from one broker. Successive calls use the queues round-robin.
     ///
     /// # Errors
-    /// [`CallError`] of that broker; the next call asks another one.
+    /// Returns the [`CallError`] of the selected broker. The next call selects another broker.
     ///
     /// # Cancel safety
-    /// Dropping the future may leave messages invisible until their time is over.
+    /// If the future is dropped, messages may stay invisible until their invisible duration
+    /// expires.
     pub async fn receive(&self, receive: ReceiveOptions) -> Result<Received, CallError> {
         self.receive_by(&self.links.route.current(), receive).await
     }
 
-    /// The same; but of several broker groups each call asks another one, and waits for a moment only.
+    /// Receives messages like [`Consumer::receive`], but polls multiple broker groups round-robin,
+    /// and waits at most 100 ms for each.
     ///
     /// # Errors
     /// See [`Consumer::receive`].
@@ -208,11 +215,12 @@ impl Consumer {
         Ok(Received { deliveries, broker_name, address: link.address().to_owned() })
     }
 
-    /// Acknowledges what [`Consumer::receive`] returned; one result for each, in their order.
+    /// Acknowledges deliveries from [`Consumer::receive`], and returns one result per delivery, in
+    /// the same order.
     ///
     /// # Errors
-    /// [`CallError`] when no broker of the group that delivered them answers. Acknowledging again
-    /// is safe.
+    /// Returns a [`CallError`] if no node of the delivering broker group responds. It is safe to
+    /// retry.
     pub async fn ack(
         &self,
         deliveries: &[Delivery],
@@ -233,7 +241,7 @@ impl Consumer {
         first_answer(links, ack).await
     }
 
-    /// Tells all brokers that this consumer ends.
+    /// Notifies all brokers that this consumer is terminating.
     pub async fn close(self) {
         self.links.leave(Some(resource(&self.options.group))).await;
     }
@@ -259,7 +267,8 @@ impl Consumer {
         link.receive(request, receive.wait.max(SERVER_WAIT_MIN)).await
     }
 
-    /// Queues take turns. The queue sent is one of the broker that is asked.
+    /// Selects the next queue round-robin. If its broker is suspect, returns a queue of the
+    /// substitute broker instead.
     fn choose(&self, route: &Route) -> Result<(MessageQueue, Link, String), CallError> {
         let turn = self.next_queue.fetch_add(1, Ordering::Relaxed);
         let queue = &route.queues[turn % route.queues.len()];
@@ -271,8 +280,8 @@ impl Consumer {
         Ok((queue.wire.clone(), link, route.brokers[position].name.clone()))
     }
 
-    /// The broker of that name and then the other nodes of its group, any of which passes receipts
-    /// on to the leader.
+    /// Returns the connections to the named broker and then to the other nodes of its broker group,
+    /// with suspect nodes last. Any of them forwards acknowledgements to the leader.
     fn links_to_broker_group_of(&self, broker_name: &str) -> Result<Vec<Link>, CallError> {
         let route = self.links.route.current();
         let mut brokers: Vec<_> = route
@@ -318,7 +327,8 @@ fn ack_entry(delivery: &Delivery) -> AckMessageEntry {
     }
 }
 
-/// Results find their delivery by its receipt handle; a delivery without one was not acknowledged.
+/// Matches acknowledgement results to `deliveries` by receipt handle. A delivery without a result
+/// counts as not acknowledged.
 fn in_order(
     deliveries: &[Delivery],
     results: Vec<raftmq_proto::v2::AckMessageResultEntry>,

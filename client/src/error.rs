@@ -1,4 +1,4 @@
-//! Why a call failed, and whether it may have taken effect all the same.
+//! Request errors, and whether a failed request may still have taken effect.
 
 use std::error::Error;
 use std::time::Duration;
@@ -6,81 +6,81 @@ use std::time::Duration;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::Status;
 
-/// A call that did not succeed.
+/// The error of a failed gRPC request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    /// There is nobody to call: the list of addresses is empty.
-    #[error("no address was given to connect to")]
+    /// The list of addresses is empty.
+    #[error("no server address was given")]
     NoAddress,
-    /// The text is not `host:port`.
-    #[error("{address:?} is not an address, write host:port")]
+    /// An address is not in the form `host:port`.
+    #[error("invalid address {address:?}: expected host:port")]
     Address {
-        /// What was given.
+        /// The invalid address.
         address: String,
     },
-    /// No connection came about: nothing was sent.
-    #[error("could not connect to {address}: {cause}")]
+    /// The connection could not be established, so nothing was sent.
+    #[error("failed to connect to {address}: {cause}")]
     Connect {
-        /// Who was called.
+        /// The server, as `host:port`.
         address: String,
-        /// What the system says.
+        /// The root cause, as text.
         cause: String,
     },
-    /// The request was sent and no answer came in time.
-    #[error("{address} did not answer {rpc} within {timeout:?}")]
+    /// The request was sent, but no response arrived within the timeout.
+    #[error("{address} did not respond to {rpc} within {timeout:?}")]
     Timeout {
-        /// Who was called.
+        /// The server, as `host:port`.
         address: String,
-        /// The name of the call.
+        /// The name of the RPC.
         rpc: &'static str,
-        /// How long it was waited for.
+        /// The timeout that elapsed.
         timeout: Duration,
     },
-    /// The connection ended, or the server failed, while the answer was awaited.
-    #[error("{rpc} at {address} was broken off: {cause}")]
+    /// The connection or the server failed before the response arrived.
+    #[error("{rpc} at {address} was interrupted: {cause}")]
     Broken {
-        /// Who was called.
+        /// The server, as `host:port`.
         address: String,
-        /// The name of the call.
+        /// The name of the RPC.
         rpc: &'static str,
-        /// The gRPC status as text.
+        /// The gRPC status, as text.
         cause: String,
     },
-    /// The server answered with a status other than OK.
-    #[error("{rpc} at {address} was refused: {message} ({})", code.as_str_name())]
+    /// The server responded with a status other than OK.
+    #[error("{rpc} at {address} was rejected: {message} ({})", code.as_str_name())]
     Refused {
-        /// Who was called.
+        /// The server, as `host:port`.
         address: String,
-        /// The name of the call.
+        /// The name of the RPC.
         rpc: &'static str,
-        /// The server's code.
+        /// The status code of the response.
         code: Code,
-        /// The server's text.
+        /// The status message of the response.
         message: String,
     },
-    /// The answer contradicts the protocol.
-    #[error("{address} sent an invalid answer to {rpc}: {problem}")]
+    /// The response violates the protocol.
+    #[error("{address} sent an invalid response to {rpc}: {problem}")]
     Malformed {
-        /// Who was called.
+        /// The server, as `host:port`.
         address: String,
-        /// The name of the call.
+        /// The name of the RPC.
         rpc: &'static str,
-        /// What is wrong with it.
+        /// A description of the violation.
         problem: String,
     },
 }
 
-/// What is known about a call that failed.
+/// Whether a failed request may have taken effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It has had no effect and will have none.
+    /// The request had no effect and never will.
     NotDone,
-    /// It may have had its effect, or may still have it.
+    /// The request may have taken effect, or may still do so.
     Unknown,
 }
 
 impl CallError {
-    /// Whether the call may have taken effect.
+    /// Returns whether the request may have taken effect.
     pub fn outcome(&self) -> Outcome {
         match self {
             CallError::NoAddress | CallError::Address { .. } | CallError::Connect { .. } => {
@@ -89,14 +89,14 @@ impl CallError {
             CallError::Timeout { .. } | CallError::Broken { .. } | CallError::Malformed { .. } => {
                 Outcome::Unknown
             }
-            // The 4xxxx are about the request, which was judged before anything was done. Behind
-            // the others there may be a proposal whose end the server did not see.
+            // Codes 4xxxx mean that the request was rejected before it was executed. With other
+            // codes, the server may have made a Raft proposal whose result it did not see.
             CallError::Refused { code, .. } if is_about_request(*code) => Outcome::NotDone,
             CallError::Refused { .. } => Outcome::Unknown,
         }
     }
 
-    /// The server's code, when it answered at all.
+    /// Returns the status code if the server rejected the request.
     pub fn code(&self) -> Option<Code> {
         match self {
             CallError::Refused { code, .. } => Some(*code),
@@ -104,7 +104,7 @@ impl CallError {
         }
     }
 
-    /// Whether the same request could succeed, elsewhere or later.
+    /// Returns whether the same request could succeed later or on another server.
     pub fn is_worth_retrying(&self) -> bool {
         match self {
             CallError::NoAddress | CallError::Address { .. } => false,
@@ -119,7 +119,7 @@ impl CallError {
         }
     }
 
-    /// Whether nothing was heard from the server: it should be avoided for a while.
+    /// Returns whether the server did not respond, in which case it should be avoided temporarily.
     pub(crate) fn is_silence(&self) -> bool {
         matches!(
             self,
@@ -127,7 +127,7 @@ impl CallError {
         )
     }
 
-    /// Judges the status that every answer carries.
+    /// Converts the status of a response into a result. A missing status is a protocol violation.
     pub(crate) fn check(
         address: &str,
         rpc: &'static str,
@@ -135,7 +135,7 @@ impl CallError {
     ) -> Result<(), CallError> {
         let address = address.to_owned();
         let Some(status) = status else {
-            let problem = "it carries no status".to_owned();
+            let problem = "the status is missing".to_owned();
             return Err(CallError::Malformed { address, rpc, problem });
         };
         match status.code() {
@@ -144,7 +144,8 @@ impl CallError {
         }
     }
 
-    /// Translates a gRPC error: those are about the connection, never about the request.
+    /// Converts a gRPC error. These errors concern the transport, because servers report request
+    /// errors in the response's status field.
     pub(crate) fn from_grpc(
         address: &str,
         rpc: &'static str,
@@ -161,7 +162,7 @@ impl CallError {
             return CallError::Timeout { address, rpc, timeout };
         }
         if status.code() == tonic::Code::Unimplemented {
-            let problem = "this port does not know the call".to_owned();
+            let problem = "this port does not implement the RPC".to_owned();
             return CallError::Malformed { address, rpc, problem };
         }
         let cause = match status.message() {
@@ -172,7 +173,8 @@ impl CallError {
     }
 }
 
-/// The last link of a chain of causes: `Connection refused` rather than `transport error`.
+/// Returns the message of the innermost source, for example `Connection refused` instead of
+/// `transport error`.
 pub(crate) fn root_cause(error: &(dyn Error + 'static)) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {
@@ -181,7 +183,7 @@ pub(crate) fn root_cause(error: &(dyn Error + 'static)) -> String {
     cause.to_string()
 }
 
-/// The first error of type `E` among the causes of `error`.
+/// Returns the first error of type `E` in the source chain of `error`.
 pub(crate) fn find<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a E> {
     let mut cause = error.source();
     while let Some(error) = cause {
@@ -215,7 +217,7 @@ mod tests {
         let error = refused(Code::TopicNotFound);
         assert_eq!(error.outcome(), Outcome::NotDone);
         assert!(!error.is_worth_retrying());
-        assert_eq!(error.to_string(), "SendMessage at a:1 was refused: no (TOPIC_NOT_FOUND)");
+        assert_eq!(error.to_string(), "SendMessage at a:1 was rejected: no (TOPIC_NOT_FOUND)");
     }
 
     #[test]

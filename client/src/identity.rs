@@ -1,4 +1,4 @@
-//! Who a client says it is, in the headers of every call.
+//! The identity of a client, which is sent in the headers of every request.
 
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering;
@@ -11,11 +11,12 @@ use tonic::Request;
 use tonic::metadata::AsciiMetadataValue;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// Also what a server puts into its metrics. Apache's servers refuse clients of a language that they do not know, and the
-/// official client for Rust, unlike this one, takes no messages of 4 MiB.
+/// The value of `x-mq-language`, which servers also use in metrics. Apache's servers reject unknown
+/// languages. `RUST` is not used, because the official Rust client, unlike this client, cannot
+/// receive 4 MiB messages.
 const LANGUAGE: &str = "OTHER";
 
-/// One client instance. All state a server keeps about it hangs on this name.
+/// The identity of one client instance. Servers key all state about the client by its ID.
 #[derive(Clone, Debug)]
 pub(crate) struct Identity {
     client_id: AsciiMetadataValue,
@@ -24,13 +25,13 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    /// A name of the form official clients use: `host@pid@index@start`.
+    /// Generates a client ID in the format of the official clients: `host@pid@index@start`.
     pub(crate) fn generate() -> Self {
         static INDEX: AtomicU32 = AtomicU32::new(0);
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
         let pid = std::process::id();
         let index = INDEX.fetch_add(1, Ordering::Relaxed);
-        // Tells two processes with one process id apart: containers often all have id 1.
+        // A random value distinguishes processes with the same PID, which is often 1 in containers.
         let start: u32 = rand::random();
         let client_id = format!("{host}@{pid}@{index}@{start:08x}");
         let client_id = AsciiMetadataValue::try_from(client_id)
@@ -42,7 +43,8 @@ impl Identity {
         self.client_id.to_str().unwrap_or_default()
     }
 
-    /// Wraps a request in this client's headers; the server learns `timeout` as the deadline.
+    /// Builds a request with this client's headers. `timeout` is sent to the server as the gRPC
+    /// deadline.
     pub(crate) fn request<T>(&self, message: T, timeout: Option<Duration>) -> Request<T> {
         let mut request = Request::new(message);
         let headers = request.metadata_mut();

@@ -1,17 +1,22 @@
-//! A client of `apache.rocketmq.v2.MessagingService`, as an official SDK behaves on the wire.
+//! A client for `apache.rocketmq.v2.MessagingService` that behaves like the official SDKs on the
+//! wire.
 //!
 //! ```text
-//! QueryRoute(endpoint) -> Route: the queues of a topic, each at a broker
-//! Telemetry(broker)    -> Session: settings are exchanged before the first call to a broker
+//! QueryRoute(endpoint) -> Route: the queues of a topic and their brokers
+//! Telemetry(broker)    -> Session: settings are exchanged before the first request to a broker
 //! SendMessage(broker), ReceiveMessage(broker), AckMessage(broker)
 //! ```
 //!
-//! [`Producer`] and [`Consumer`] hold one connection to each broker. A failed call goes to the next
-//! broker name at once, as all official clients do; a message keeps its id, so that a server which
-//! remembers ids stores it once. Every error says whether the call may have taken effect
-//! ([`CallError::outcome`]), which is what an oracle of lost messages needs to know.
+//! [`Producer`] and [`Consumer`] hold one connection per broker. Like the official clients, they
+//! fail over to the next broker immediately. A retried message keeps its ID, so that a server with
+//! deduplication stores it once. Every error reports whether the request may have taken effect
+//! ([`CallError::outcome`]), which tests need in order to detect lost messages.
 //!
-//! Not here: compression, local caches, push consumers, attempt ids, transactions.
+//! [`Admin`] calls RaftMQ's admin service, [`probe`] sends diagnostic requests, and [`remoting`]
+//! implements RocketMQ's remoting protocol.
+//!
+//! Compression, local message caches, push consumers, attempt IDs and transactions are not
+//! supported.
 
 mod admin;
 mod consumer;
@@ -63,12 +68,12 @@ use raftmq_listener::TlsError;
 use raftmq_listener::connect_as_operator;
 use raftmq_proto::signature::Credentials;
 
-/// How long a client waits for the answer to one call, without counting what it asked the server
-/// to wait: what official clients wait.
+/// The timeout of one request, excluding any long-polling time. It matches the default of the
+/// official clients.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// As whom this process signs its calls: `RAFTMQ_ACCESS_KEY` and `RAFTMQ_SECRET_KEY`, where both are set. In the
-/// environment of a broker, it is otherwise the first user.
+/// Returns the credentials with which this process signs requests: `RAFTMQ_ACCESS_KEY` and
+/// `RAFTMQ_SECRET_KEY` if both are set, or else `RAFTMQ_FIRST_USER` from a broker's environment.
 pub fn credentials() -> Option<Credentials> {
     let keys = env::var("RAFTMQ_ACCESS_KEY").ok().zip(env::var("RAFTMQ_SECRET_KEY").ok());
     if let Some((access_key, secret_key)) = keys {
@@ -82,12 +87,14 @@ pub fn credentials() -> Option<Credentials> {
     first_user.trim_end().parse().ok()
 }
 
-/// Makes new connections use TLS, if `RAFTMQ_TLS_CA` names the file of a CA. The client certificate is in the files
-/// `RAFTMQ_TLS_CERTIFICATE` and `RAFTMQ_TLS_KEY`. With `RAFTMQ_PLAINTEXT=everybody`, servers without TLS are reached,
-/// too. Must be called once, and within a tokio runtime.
+/// Enables TLS for new connections if `RAFTMQ_TLS_CA` names a CA certificate file.
+///
+/// `RAFTMQ_TLS_CERTIFICATE` and `RAFTMQ_TLS_KEY` name the files of the client certificate. With
+/// `RAFTMQ_PLAINTEXT=everybody`, connections fall back to plaintext. Must be called at most once,
+/// and within a tokio runtime.
 ///
 /// # Errors
-/// A file that is of no use.
+/// Returns a [`TlsError`] if a file cannot be read or its contents cannot be used.
 pub fn use_certificates() -> Result<(), TlsError> {
     let file = |name| env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from);
     let Some(ca) = file("RAFTMQ_TLS_CA") else { return Ok(()) };
@@ -96,7 +103,8 @@ pub fn use_certificates() -> Result<(), TlsError> {
     connect_as_operator(ca, own, is_for_all.then_some(Plaintext::Everybody))
 }
 
-/// `host:port,host:port` as a list, the way endpoints are written in options and variables.
+/// Splits a list of `host:port` addresses separated by commas or semicolons, as used in options and
+/// environment variables.
 pub fn addresses(list: &str) -> Vec<String> {
     list.split([',', ';'])
         .map(str::trim)

@@ -1,7 +1,7 @@
-//! One connection to one server, and the calls a client makes on it.
+//! A connection to one server, and the RPCs that a client makes on it.
 //!
-//! Invariants: every call has a deadline; a server that did not answer is marked, so that callers prefer
-//! another one for a while.
+//! Every request has a deadline. A server that does not respond is marked as suspect, so that
+//! callers temporarily prefer other servers.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -41,21 +41,23 @@ use super::message::resource;
 use super::session::Peer;
 use super::session::Session;
 
-/// A machine that is gone does not answer at all; across the world one takes half a second. A first
-/// packet that was lost is sent again after one second by the kernel, and sooner by a new attempt.
+/// The connect timeout. A dead host never responds, while an intercontinental connection takes half
+/// a second. The kernel retransmits a lost SYN only after one second, so a new attempt is no
+/// slower.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How soon a connection whose other end is gone without a word is noticed: the sum of both.
+/// The interval of HTTP/2 pings. A dead server is detected within this interval plus
+/// `KEEPALIVE_TIMEOUT`.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// What may be under way to us before we have read it; large enough for a full batch.
+/// The HTTP/2 flow-control window of a stream, which is large enough for a full batch.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
-/// Largest answer: one message with a body of 4 MiB, or a long route.
+/// The maximum size of a response, which must fit a message with a 4 MiB body or a large route.
 pub(crate) const ANSWER_BYTES_MAX: usize = 64 << 20;
-/// How long a server that did not answer is avoided.
+/// The time for which a server is avoided after it failed to respond.
 const SUSPICION: Duration = Duration::from_secs(2);
 
-/// Cheap to clone: clones share the connection.
+/// A connection to one server. Clones are cheap and share the connection.
 #[derive(Clone)]
 pub(crate) struct Link(Arc<Inner>);
 
@@ -65,15 +67,15 @@ struct Inner {
     timeout: Duration,
     client: MessagingServiceClient<Channel>,
     session: Mutex<Option<Session>>,
-    /// Held while a session is opened, so that two calls do not open one each.
+    /// Held while a session is being opened, so that concurrent requests do not each open one.
     greeting: tokio::sync::Mutex<()>,
     silent_since: Mutex<Option<Instant>>,
 }
 
-/// Opens a channel to `address`; connecting begins with the first call.
+/// Creates a channel to `address` that connects on the first request.
 pub(crate) fn channel(address: &str) -> Result<Channel, CallError> {
     let invalid = || CallError::Address { address: address.to_owned() };
-    // The scheme of a URL would be looked up as the host.
+    // Reject URLs, whose scheme would otherwise be resolved as the host name.
     let is_address =
         |(host, port): (&str, &str)| !host.contains('/') && port.parse::<u16>().is_ok();
     if !address.rsplit_once(':').is_some_and(is_address) {
@@ -115,7 +117,7 @@ impl Link {
         &self.0.address
     }
 
-    /// Whether a call has failed for lack of an answer a moment ago.
+    /// Returns whether a recent request failed because the server did not respond.
     pub(crate) fn is_suspect(&self) -> bool {
         self.0.silent_since.lock().is_some_and(|since| since.elapsed() < SUSPICION)
     }
@@ -128,7 +130,8 @@ impl Link {
         };
         let request = self.request(request);
         let mut client = self.0.client.clone();
-        // Not `call`: a broker that answers this may still hang on sends, and stays suspect.
+        // Bypass `call`, because a broker that serves routes may still hang on sends and must
+        // remain suspect.
         let answer = client.query_route(request);
         let response = answer_within(&self.0.address, RPC, self.0.timeout, answer).await?;
         CallError::check(&self.0.address, RPC, response.status)?;
@@ -139,7 +142,7 @@ impl Link {
         }
     }
 
-    /// Exchanges settings with this server, unless that has been done.
+    /// Opens a telemetry session and exchanges settings, unless a session is already alive.
     pub(crate) async fn greet(&self, settings: &Settings) -> Result<(), CallError> {
         if self.is_greeted() {
             return Ok(());
@@ -160,12 +163,12 @@ impl Link {
         Ok(())
     }
 
-    /// What the server made of the settings, when it was ever greeted.
+    /// Returns the settings that the server sent, or `None` if there is no session.
     pub(crate) fn granted(&self) -> Option<Settings> {
         self.0.session.lock().as_ref().map(|session| session.granted().clone())
     }
 
-    /// Sends messages of one topic; one result for each, in their order.
+    /// Sends messages of one topic, and returns one result per message, in the same order.
     pub(crate) async fn send(
         &self,
         messages: Vec<Message>,
@@ -186,7 +189,7 @@ impl Link {
         Ok(response.entries)
     }
 
-    /// Waits up to `wait` (in the server) for messages; none is not an error.
+    /// Long-polls for messages for up to `wait`. An empty result is not an error.
     pub(crate) async fn receive(
         &self,
         request: ReceiveMessageRequest,
@@ -208,7 +211,7 @@ impl Link {
         Ok(messages)
     }
 
-    /// Waits up to `wait` (in the server) for messages of a queue; also returns where to resume.
+    /// Long-polls a queue for up to `wait`, and returns the messages and the offset to resume from.
     pub(crate) async fn pull(
         &self,
         request: PullMessageRequest,
@@ -239,7 +242,7 @@ impl Link {
         Ok((messages, next_offset))
     }
 
-    /// Acknowledges deliveries of one topic; the results are in the server's order.
+    /// Acknowledges deliveries of one topic. The results are in the order that the server chose.
     pub(crate) async fn ack(
         &self,
         group: Resource,
@@ -251,14 +254,14 @@ impl Link {
             self.request(AckMessageRequest { group: Some(group), topic: Some(topic), entries });
         let mut client = self.0.client.clone();
         let response = self.call(RPC, self.0.timeout, client.ack_message(request)).await?;
-        // With entries, each of them tells; without, the call as a whole was refused.
+        // Each entry has a separate status. Without entries, the overall status applies.
         if response.entries.is_empty() {
             CallError::check(&self.0.address, RPC, response.status)?;
         }
         Ok(response.entries)
     }
 
-    /// Says to which lite topics this client subscribes.
+    /// Sends this client's lite topic subscriptions to the server.
     pub(crate) async fn subscribe_lite(
         &self,
         request: SyncLiteSubscriptionRequest,
@@ -271,7 +274,7 @@ impl Link {
         CallError::check(&self.0.address, RPC, response.status)
     }
 
-    /// Takes a delayed message back and returns its message id.
+    /// Recalls a delayed message and returns its message ID.
     pub(crate) async fn recall(
         &self,
         topic: Resource,
@@ -285,7 +288,8 @@ impl Link {
         Ok(response.message_id)
     }
 
-    /// Tells this server that the client ends, if it knows the client. It may fail.
+    /// Notifies the server that the client is terminating, if a session is alive. Errors are
+    /// ignored.
     pub(crate) async fn leave(&self, group: Option<Resource>) {
         if !self.is_greeted() {
             return;
@@ -320,14 +324,14 @@ impl Link {
         answer
     }
 
-    /// Remembers whether the server answers.
+    /// Marks the server as suspect if it did not respond, and clears the mark otherwise.
     fn note<T>(&self, answer: &Result<T, CallError>) {
         let silent = matches!(answer, Err(error) if error.is_silence());
         *self.0.silent_since.lock() = silent.then(Instant::now);
     }
 }
 
-/// Waits for the answer to a call, and translates errors.
+/// Awaits a response for up to `timeout`, and converts any error.
 pub(crate) async fn answer_within<T>(
     address: &str,
     rpc: &'static str,
@@ -341,7 +345,7 @@ pub(crate) async fn answer_within<T>(
     }
 }
 
-/// Everything up to the end of the stream, as official clients wait for it.
+/// Reads the response stream to its end, as the official clients do.
 async fn collect(
     mut frames: Streaming<ReceiveMessageResponse>,
 ) -> Result<(Option<raftmq_proto::v2::Status>, Vec<Message>), Status> {

@@ -1,4 +1,5 @@
-//! What producers and consumers have in common: the route of a topic, and a connection to each broker.
+//! The state that producers and consumers have in common: the route of a topic and a connection to
+//! each broker.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -17,25 +18,27 @@ use super::identity::Identity;
 use super::link::Link;
 use super::route::RouteWatch;
 
-/// Longest time to tell brokers that a client ends.
+/// The timeout for notifying the brokers that a client is terminating.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The connections of one client.
+/// The connections of one client, and the route of its topic.
 pub(crate) struct Links {
     pub(crate) route: RouteWatch,
-    /// What each broker is told before the first call.
+    /// The settings that are sent to each broker before the first request.
     pub(crate) settings: Settings,
     identity: Identity,
     timeout: Duration,
-    /// Grows with the addresses that routes have ever named, which are few.
+    /// The connections by address. Entries are never removed, because routes contain few distinct
+    /// addresses.
     by_address: RwLock<HashMap<String, Link>>,
 }
 
 impl Links {
-    /// Asks for the route of a topic, and exchanges settings with the first broker of it that answers.
+    /// Queries the route of `topic`, and opens a session with the first broker that responds.
     ///
     /// # Errors
-    /// [`CallError`] when no endpoint knows the topic; or as [`first_answer`].
+    /// Returns a [`CallError`] if the route query fails or no session can be opened; see
+    /// [`first_answer`].
     pub(crate) async fn start(
         endpoints: &[String],
         topic: &str,
@@ -46,7 +49,7 @@ impl Links {
         let identity = Identity::generate();
         let endpoint = |address: &String| Link::new(address, identity.clone(), timeout);
         let endpoints = endpoints.iter().map(endpoint).collect::<Result<Vec<_>, _>>()?;
-        // An endpoint that is a broker of the route needs no second connection.
+        // Reuse the connection of an endpoint that is also a broker in the route.
         let known = endpoints.iter().map(|link| (link.address().to_owned(), link.clone()));
         let by_address = RwLock::new(known.collect());
         let route = RouteWatch::start(endpoints, topic.to_owned()).await?;
@@ -67,7 +70,7 @@ impl Links {
         self.identity.client_id()
     }
 
-    /// The connection to `address`, which may not have been opened yet.
+    /// Returns the connection to `address`, which connects on first use.
     pub(crate) fn to(&self, address: &str) -> Result<Link, CallError> {
         if let Some(link) = self.by_address.read().get(address) {
             return Ok(link.clone());
@@ -76,14 +79,14 @@ impl Links {
         Ok(self.by_address.write().entry(address.to_owned()).or_insert(link).clone())
     }
 
-    /// The connections to all brokers of the route.
+    /// Returns the connections to all brokers in `route`.
     pub(crate) fn to_all(&self, route: &Route) -> Result<Vec<Link>, CallError> {
         route.brokers.iter().map(|broker| self.to(&broker.address)).collect()
     }
 
-    /// The broker at position `start` of the route, counted on from the beginning after the last
-    /// one. A broker that did not answer a moment ago is passed over as long as another one is
-    /// left.
+    /// Returns the position and connection of the first broker that is not suspect, searching the
+    /// route from `start` and wrapping around. Falls back to the broker at `start` if all are
+    /// suspect.
     pub(crate) fn pick(&self, route: &Route, start: usize) -> Result<(usize, Link), CallError> {
         let count = route.brokers.len();
         let preferred = start % count;
@@ -96,21 +99,21 @@ impl Links {
         Ok((preferred, self.to(&route.brokers[preferred].address)?))
     }
 
-    /// Tells all brokers that this client ends.
+    /// Notifies all brokers that this client is terminating.
     pub(crate) async fn leave(&self, group: Option<Resource>) {
         let links: Vec<Link> = self.by_address.read().values().cloned().collect();
         let leaves = links.iter().map(|link| link.leave(group.clone()));
-        // A broker that does not get it notices the end of the telemetry stream.
+        // A broker that misses the notification notices when the telemetry stream closes.
         let _late = tokio::time::timeout(LEAVE_TIMEOUT, futures::future::join_all(leaves)).await;
     }
 }
 
-/// Makes a call at one server after the other until one gives an answer that would be the same
-/// everywhere, be it a refusal.
+/// Tries `call` on each connection in order, until it succeeds or fails with an error that is not
+/// retryable.
 ///
 /// # Errors
-/// That refusal, or the last server's error when none answers; but the first error after which the
-/// call may have taken effect, if there was one: what follows it does not take it back.
+/// Returns the first error with an unknown outcome, if there is one, because later failures do not
+/// undo that attempt. Otherwise returns the last error.
 pub(crate) async fn first_answer<T, Fut>(
     links: impl IntoIterator<Item = Link>,
     call: impl Fn(Link) -> Fut,

@@ -1,4 +1,4 @@
-//! A message on its way out, and one that has arrived.
+//! Outgoing and received messages, and their conversion to and from protobuf.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -18,29 +18,29 @@ use super::MessageId;
 /// A message to be sent.
 #[derive(Clone, Debug)]
 pub struct OutgoingMessage {
-    /// Kept when the message is sent again, so that the server can tell.
+    /// The message ID, which stays the same across retries so that the server can deduplicate.
     pub id: MessageId,
-    /// 1 byte to 4 MiB; in a compacted topic an empty one deletes the key.
+    /// The body, from 1 byte to 4 MiB. In a compacted topic, an empty body deletes the key.
     pub body: Bytes,
-    /// What consumers filter by.
+    /// The tag by which consumers can filter.
     pub tag: Option<String>,
-    /// What operators search by.
+    /// The keys by which the message can be searched.
     pub keys: Vec<String>,
-    /// Anything else the receiver should know.
+    /// The user properties.
     pub properties: BTreeMap<String, String>,
-    /// For topics that take FIFO messages: those of one message group are received in the order in
+    /// The message group, for FIFO topics. The messages of one group are delivered in the order in
     /// which they were sent.
     pub message_group: Option<String>,
-    /// For topics that take DELAY messages: nobody receives it earlier, by the server's clock.
+    /// The earliest delivery time by the server's clock, for DELAY topics.
     pub deliver_at: Option<SystemTime>,
-    /// For topics that take PRIORITY messages: 0 or more.
+    /// The priority, for PRIORITY topics.
     pub priority: Option<u32>,
-    /// For topics that take LITE messages: whoever subscribes to it receives them in order.
+    /// The lite topic, for LITE topics. Its subscribers receive its messages in order.
     pub lite_topic: Option<String>,
 }
 
 impl OutgoingMessage {
-    /// A message with a new id and nothing but a body.
+    /// Creates a message with a new ID and only a body.
     pub fn new(body: impl Into<Bytes>) -> Self {
         Self {
             id: MessageId::generate(),
@@ -78,8 +78,8 @@ impl OutgoingMessage {
         }
     }
 
-    /// What official clients say: one thing, also of a message that is more. Servers judge by the
-    /// properties.
+    /// Returns the message type. Like the official clients, it reports one type even if several
+    /// apply; servers go by the properties.
     fn message_type(&self) -> MessageType {
         if self.message_group.is_some() {
             MessageType::Fifo
@@ -95,36 +95,38 @@ impl OutgoingMessage {
     }
 }
 
-/// A message that was received, with what is needed to acknowledge it.
+/// A received message, with the receipt handle needed to acknowledge it.
 #[derive(Clone, Debug)]
 pub struct Delivery {
-    /// As the producer gave it; of version 1 when that was a 5.x client.
+    /// The ID that the producer assigned. It has the version 1 format if the producer was a 5.x
+    /// client.
     pub message_id: String,
-    /// The topic it was sent to.
+    /// The topic to which the message was sent.
     pub topic: String,
-    /// As the producer gave it.
+    /// The body as the producer sent it.
     pub body: Bytes,
-    /// What consumers filter by.
+    /// The tag by which consumers can filter.
     pub tag: Option<String>,
-    /// What operators search by.
+    /// The keys by which the message can be searched.
     pub keys: Vec<String>,
-    /// User properties.
+    /// The user properties.
     pub properties: BTreeMap<String, String>,
-    /// The queue it lies in.
+    /// The ID of the queue that contains the message.
     pub queue_id: i32,
-    /// Its place in that queue, counted from 0.
+    /// The zero-based offset of the message in its queue.
     pub queue_offset: i64,
-    /// 1 for the first delivery.
+    /// The delivery attempt, starting at 1.
     pub attempt: i32,
-    /// Stands for this delivery in acknowledgements.
+    /// The handle that identifies this delivery in an acknowledgement.
     pub receipt_handle: String,
-    /// When the producer made it, by the producer's clock.
+    /// The creation time of the message, by the producer's clock.
     pub born: Option<SystemTime>,
-    /// When it was stored, by the server's clock.
+    /// The time at which the message was stored, by the server's clock.
     pub stored: Option<SystemTime>,
-    /// Whether the body is not what its MD5 digest says. False when the server sent none.
+    /// Whether the body does not match its MD5 digest. It is `false` if the server sent no MD5
+    /// digest.
     pub is_corrupted: bool,
-    /// The broker name it was received from.
+    /// The name of the broker that delivered the message.
     pub broker_name: String,
 }
 
@@ -158,7 +160,8 @@ pub(crate) fn resource(name: &str) -> Resource {
     Resource { name: name.to_owned(), ..Resource::default() }
 }
 
-/// Official servers send MD5 as upper-case digits; other digests are not checked.
+/// Returns whether `body` does not match its MD5 digest, which official servers send as upper-case
+/// hex. Other digest types are not checked.
 fn is_corrupted(system: &SystemProperties, body: &[u8]) -> bool {
     match &system.body_digest {
         Some(digest) if digest.r#type() == DigestType::Md5 => {

@@ -1,4 +1,4 @@
-//! Single questions to one address, for whoever looks for what is wrong.
+//! One-off diagnostic requests to a single address.
 
 use std::time::Duration;
 use std::time::Instant;
@@ -19,26 +19,27 @@ use super::link::Link;
 use super::link::answer_within;
 use super::link::channel;
 
-/// The route of a topic, as the name server or broker at `address` gives it to clients.
+/// Returns the route of `topic` as the name server or broker at `address` reports it to clients.
 ///
 /// # Errors
-/// [`CallError`].
+/// Returns a [`CallError`] if the server does not respond or rejects the query.
 pub async fn route(address: &str, topic: &str) -> Result<Route, CallError> {
     Link::new(address, Identity::generate(), REQUEST_TIMEOUT)?.query_route(topic).await
 }
 
-/// How long a name server or broker takes to answer something for which it needs nobody else.
+/// Measures the round-trip time to a name server or broker, with a request that the server handles
+/// locally.
 ///
 /// # Errors
-/// [`CallError`] when no server answers at `address`.
+/// Returns a [`CallError`] if no server responds at `address`.
 pub async fn round_trip(address: &str) -> Result<Duration, CallError> {
     let link = Link::new(address, Identity::generate(), REQUEST_TIMEOUT)?;
     let mut taken = Duration::ZERO;
-    // The first one connects.
+    // Only the second request is measured, because the first also establishes the connection.
     for _ in 0..2 {
         let asked = Instant::now();
         match link.query_route("").await {
-            // No topic has this name.
+            // A rejection is expected, because no topic has an empty name.
             Ok(_) | Err(CallError::Refused { .. }) => taken = asked.elapsed(),
             Err(error) => return Err(error),
         }
@@ -46,8 +47,9 @@ pub async fn round_trip(address: &str) -> Result<Duration, CallError> {
     Ok(taken)
 }
 
-/// The time of a name server or broker, from the header `date` of an answer: `Fri, 01 Jan 2021 00:00:00 GMT`. Refusals have
-/// it, too, so nobody has to sign in.
+/// Returns the time of a name server or broker from the `date` header of a response, such as
+/// `Fri, 01 Jan 2021 00:00:00 GMT`. Rejections also have this header, so no authentication is
+/// needed.
 pub async fn date(address: &str) -> Option<String> {
     let mut server = MessagingServiceClient::new(channel(address).ok()?);
     let request = Identity::generate().request(QueryRouteRequest::default(), None);
@@ -60,11 +62,11 @@ pub async fn date(address: &str) -> Option<String> {
     Some(date.to_owned())
 }
 
-/// The broker groups that a name server knows, and the names of those from which it no longer hears. `None`: a broker
-/// answers at `address`.
+/// Returns the routes of the broker groups registered with a name server, and the names of the
+/// groups that no longer report to it. Returns `None` if `address` belongs to a broker.
 ///
 /// # Errors
-/// [`CallError`] when nobody does.
+/// Returns a [`CallError`] if neither a name server nor a broker responds.
 pub async fn broker_groups(
     address: &str,
 ) -> Result<Option<(Vec<GroupRoute>, Vec<String>)>, CallError> {
@@ -79,7 +81,8 @@ pub async fn broker_groups(
     };
     let listed = answer_within(address, "ListRoutes", REQUEST_TIMEOUT, listed).await?;
     if listed.is_none() {
-        // The ports for operators and other nodes do not know that call either, nor what clients ask.
+        // Admin and peer ports do not implement `ListRoutes` either, so verify that this port
+        // serves clients.
         round_trip(address).await?;
     }
     Ok(listed.map(|listed| {

@@ -1,4 +1,4 @@
-//! Sends messages of one topic, and tries another broker when one fails.
+//! A producer that sends messages to one topic and fails over between brokers.
 
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering;
@@ -22,76 +22,77 @@ use super::links::Links;
 use super::links::first_answer;
 use super::message::resource;
 
-/// Attempts when the server's settings name no number.
+/// The maximum number of attempts if the server's settings do not specify one.
 const ATTEMPTS_DEFAULT: usize = 3;
-/// First pause before a broker is tried again that has failed in the same send; doubles each time.
+/// The initial backoff before a send retries a broker that already failed. It doubles with each
+/// round.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// How a [`Producer`] is to work.
+/// The configuration of a [`Producer`].
 #[derive(Clone, Debug)]
 pub struct ProducerOptions {
-    /// Servers to ask for the route, `host:port`, tried in order.
+    /// The servers to query for the route, as `host:port`. They are tried in order.
     pub endpoints: Vec<String>,
     /// The topic to send to.
     pub topic: String,
-    /// How long one attempt may take.
+    /// The timeout of one attempt.
     pub request_timeout: Duration,
 }
 
 impl ProducerOptions {
-    /// As official clients do.
+    /// Creates options with the default timeout of the official clients.
     pub fn new(endpoints: Vec<String>, topic: impl Into<String>) -> Self {
         Self { endpoints, topic: topic.into(), request_timeout: REQUEST_TIMEOUT }
     }
 }
 
-/// Sends messages of one topic. Shared by reference between any number of tasks.
+/// A producer for one topic. It can be shared by reference between any number of tasks.
 pub struct Producer {
     topic: String,
     links: Links,
     next_queue: AtomicUsize,
 }
 
-/// Where a message was stored, and what it took.
+/// The result of a successful send.
 #[derive(Clone, Debug)]
 pub struct Sent {
-    /// As the server repeats it: the id the message was sent with.
+    /// The ID with which the message was sent, as echoed by the server.
     pub message_id: String,
-    /// Its place in its queue, counted from 0. The protocol does not tell which queue.
+    /// The zero-based offset of the message in its queue. The protocol does not report which queue.
     pub queue_offset: i64,
-    /// What takes a delayed message back; empty for others. See [`Producer::recall`].
+    /// The handle for [`Producer::recall`]. It is empty unless the message is delayed.
     pub recall_handle: String,
-    /// The broker that took it in.
+    /// The name of the broker that accepted the message.
     pub broker_name: String,
-    /// That broker's address.
+    /// The address of the broker that accepted the message.
     pub address: String,
-    /// Attempts that failed before, oldest first.
+    /// The attempts that failed before the send succeeded, oldest first.
     pub failed_attempts: Vec<Attempt>,
-    /// From the first attempt to the answer.
+    /// The time from the start of the first attempt to the response.
     pub elapsed: Duration,
 }
 
-/// One attempt that failed.
+/// A failed send attempt.
 #[derive(Clone, Debug)]
 pub struct Attempt {
-    /// The broker that was tried.
+    /// The name of the broker that was tried.
     pub broker_name: String,
-    /// How long it took to fail.
+    /// The duration of the attempt.
     pub elapsed: Duration,
-    /// Why it failed.
+    /// The error with which the attempt failed.
     pub error: CallError,
 }
 
-/// A send of which no attempt succeeded.
+/// The error returned when all attempts of a send failed.
 #[derive(Debug, thiserror::Error)]
-#[error("could not send message {message_id} in {} attempts: {last}", attempts.len())]
+#[error("failed to send message {message_id} in {} attempts: {last}", attempts.len())]
 pub struct SendError {
-    /// The id of the (first) message.
+    /// The ID of the message, or of the first message of a batch.
     pub message_id: MessageId,
     /// All attempts, oldest first.
     pub attempts: Vec<Attempt>,
-    /// Why the last one failed.
+    /// The error of the last attempt.
     pub last: CallError,
 }
 
@@ -100,7 +101,7 @@ impl SendError {
         Self { message_id: messages[0].id, attempts, last }
     }
 
-    /// [`Outcome::NotDone`] only when that holds for every attempt.
+    /// Returns [`Outcome::NotDone`] only if no attempt can have taken effect.
     pub fn outcome(&self) -> Outcome {
         let unknown =
             self.attempts.iter().any(|attempt| attempt.error.outcome() == Outcome::Unknown);
@@ -109,10 +110,10 @@ impl SendError {
 }
 
 impl Producer {
-    /// Asks for the route, and exchanges settings with the first broker of it that answers.
+    /// Queries the route, and opens a session with the first broker that responds.
     ///
     /// # Errors
-    /// [`CallError`] when no endpoint knows the topic, or no broker answers.
+    /// Returns a [`CallError`] if no endpoint has a route for the topic, or no broker responds.
     pub async fn start(options: ProducerOptions) -> Result<Self, CallError> {
         let ProducerOptions { endpoints, topic, request_timeout } = options;
         let publishing = Publishing { topics: vec![resource(&topic)], ..Publishing::default() };
@@ -123,12 +124,12 @@ impl Producer {
         Ok(Self { topic, links, next_queue: AtomicUsize::new(0) })
     }
 
-    /// The name brokers know this producer by.
+    /// Returns the client ID by which brokers identify this producer.
     pub fn client_id(&self) -> &str {
         self.links.client_id()
     }
 
-    /// The route as it is known now.
+    /// Returns the currently cached route.
     pub fn route(&self) -> std::sync::Arc<Route> {
         self.links.route.current()
     }
@@ -136,26 +137,27 @@ impl Producer {
     /// Sends one message and returns once the server has acknowledged it.
     ///
     /// # Errors
-    /// [`SendError`] after the last attempt, or at once for a request that no server would take.
+    /// Returns a [`SendError`] after the last attempt, or immediately if the error is not
+    /// retryable.
     ///
     /// # Cancel safety
-    /// Dropping the future leaves open whether the message is stored.
+    /// If the future is dropped, the message may or may not be stored.
     pub async fn send(&self, message: &OutgoingMessage) -> Result<Sent, SendError> {
         let mut sent = self.send_batch(std::slice::from_ref(message)).await?;
-        // One result for each message was checked on arrival.
+        // The connection verified that the response has one result per message.
         Ok(sent.swap_remove(0))
     }
 
-    /// Sends messages in one request, which is stored or refused as a whole by RaftMQ; other
-    /// servers may store a part before they fail.
+    /// Sends several messages in one request. RaftMQ stores or rejects the batch atomically; other
+    /// servers may store part of it before they fail.
     ///
     /// # Errors
-    /// As [`Producer::send`]. The results are those of all messages or none.
+    /// Fails like [`Producer::send`]. Results are returned for all messages or for none.
     ///
     /// # Panics
-    /// When there is no message.
+    /// Panics if `messages` is empty.
     pub async fn send_batch(&self, messages: &[OutgoingMessage]) -> Result<Vec<Sent>, SendError> {
-        assert!(!messages.is_empty(), "a request has at least one message");
+        assert!(!messages.is_empty(), "a batch must contain at least one message");
         let started = Instant::now();
         let turn = self.next_queue.fetch_add(1, Ordering::Relaxed);
         let mut failed = Vec::new();
@@ -185,22 +187,23 @@ impl Producer {
         }
     }
 
-    /// Takes a delayed message back before it is delivered, and returns its message id.
+    /// Recalls a delayed message before it is delivered, and returns its message ID.
     ///
     /// # Errors
-    /// [`CallError`] of the server, whose text says whether the message was delivered already or is
-    /// not known; or when no broker of the route answers. Recalling again is safe.
+    /// Returns a [`CallError`] if no broker responds, or if the message was already delivered or is
+    /// unknown; the server's message states which. It is safe to retry.
     pub async fn recall(&self, recall_handle: &str) -> Result<String, CallError> {
         let recall = |link: Link| async move {
             link.greet(&self.links.settings).await?;
             link.recall(resource(&self.topic), recall_handle.to_owned()).await
         };
         let mut failure = CallError::NoAddress;
-        // Only the broker group that stored the message knows the handle.
+        // Only the broker group that stored the message recognizes the handle.
         for broker_group in self.links.route.current().by_broker_group() {
             match first_answer(self.links.to_all(&broker_group)?, recall).await {
                 Ok(message_id) => return Ok(message_id),
-                // A group that does not answer may have it.
+                // Keep an earlier retryable error, because the broker group that failed may have
+                // the message.
                 Err(_) if failure.is_worth_retrying() => (),
                 Err(error) => failure = error,
             }
@@ -208,15 +211,16 @@ impl Producer {
         Err(failure)
     }
 
-    /// Tells all brokers that this producer ends.
+    /// Notifies all brokers that this producer is terminating.
     pub async fn close(self) {
         self.links.leave(None).await;
     }
 
-    /// Queues take turns; the attempts of one send go over the broker names.
+    /// Selects the target of an attempt. Sends use the queues round-robin, and each retry moves to
+    /// the next broker.
     fn target(&self, route: &Route, turn: usize, failed_count: usize) -> Result<Target, CallError> {
         let writable = Vec::from_iter(route.queues.iter().filter(|queue| queue.is_writable()));
-        // Without any, the server says why.
+        // If no queue is writable, send anyway, so that the server reports the reason.
         let queue = match writable.len() {
             0 => &route.queues[turn % route.queues.len()],
             count => writable[turn % count],
@@ -237,14 +241,14 @@ impl Producer {
     }
 }
 
-/// As the server's settings say.
+/// Returns the maximum number of attempts from the server's retry policy, or the default.
 fn attempts_max(link: &Link) -> usize {
     let policy = link.granted().and_then(|settings| settings.backoff_policy);
     let max = policy.and_then(|policy| usize::try_from(policy.max_attempts).ok());
     max.filter(|max| *max > 0).unwrap_or(ATTEMPTS_DEFAULT)
 }
 
-/// Where one attempt goes.
+/// The broker and queue of one attempt.
 struct Target {
     queue_id: i32,
     link: Link,
@@ -269,7 +273,8 @@ fn sent(
     entries.into_iter().map(sent).collect()
 }
 
-/// Other brokers are tried at once; the same ones, or a busy one, only after a pause.
+/// Returns the backoff before the next attempt. There is none until every broker has been tried,
+/// unless the request was throttled.
 fn pause(failed_count: usize, broker_count: usize, error: &CallError) -> Option<Duration> {
     let busy = error.code() == Some(Code::TooManyRequests);
     let rounds = if busy { failed_count } else { failed_count / broker_count.max(1) };

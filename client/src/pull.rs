@@ -1,4 +1,5 @@
-//! Reads a queue from an offset that the caller holds: nothing is handed out, nothing acknowledged.
+//! Pull consumption: reads a queue from an offset that the caller tracks, without in-flight state
+//! or acknowledgements.
 
 use std::time::Duration;
 
@@ -12,38 +13,39 @@ use super::link::Link;
 use super::links::first_answer;
 use super::message::resource;
 
-/// What one pull asks for.
+/// The parameters of one pull request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PullOptions {
-    /// The queue, counted from 0.
+    /// The zero-based queue ID.
     pub queue_id: u32,
-    /// Where to begin.
+    /// The offset of the first message to read.
     pub offset: u64,
-    /// 1 to 32 messages.
+    /// The maximum number of messages, from 1 to 32.
     pub count_max: u32,
-    /// How long the server waits for a first message.
+    /// The long-polling timeout.
     pub wait: Duration,
 }
 
-/// The answer to one pull.
+/// The result of one pull request.
 #[derive(Clone, Debug)]
 pub struct Pulled {
-    /// None when no message came in time. They have no receipt handle and no attempt.
+    /// The messages, which have no receipt handle and no attempt number. It is empty if the long
+    /// poll timed out.
     pub deliveries: Vec<Delivery>,
     /// The offset to resume from.
     pub next_offset: u64,
 }
 
 impl Consumer {
-    /// Reads messages of one queue. Any number of consumers may read the same ones; where the group
-    /// is does not matter and does not change.
+    /// Reads messages from one queue. Any number of consumers may read the same messages, and the
+    /// consumer group's offset is neither used nor changed.
     ///
     /// # Errors
-    /// [`CallError`] when no broker of the route answers; or of the server, when the offset does not
-    /// lie in the queue.
+    /// Returns a [`CallError`] if no broker in the route responds, or if the offset is out of
+    /// range.
     ///
     /// # Cancel safety
-    /// Dropping the future changes nothing.
+    /// This method is cancel safe, because a pull has no side effects.
     pub async fn pull(&self, pull: PullOptions) -> Result<Pulled, CallError> {
         let route = self.links.route.current();
         let topic = resource(&self.options.topic);
@@ -73,7 +75,8 @@ impl Consumer {
         let broker_name = broker.map_or("", |broker| &broker.name);
         let deliveries =
             messages.into_iter().map(|message| Delivery::from_wire(message, broker_name)).collect();
-        // A server that found nothing may not say where to resume: then resume at the same place.
+        // A server that found no messages may omit the next offset. In that case, resume from the
+        // same offset.
         let next_offset = next_offset.and_then(|next| u64::try_from(next).ok());
         Ok(Pulled { deliveries, next_offset: next_offset.unwrap_or(pull.offset) })
     }

@@ -25,15 +25,16 @@ use tokio::sync::oneshot;
 
 use crate::credentials;
 
-/// Longer than a pull waits for messages.
+/// The timeout for writing a request and for awaiting its response. It exceeds the long-polling
+/// time of a pull.
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Why a call failed.
+/// The error of a failed remoting request.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// The connection failed or the request timed out. The request may have been executed.
-    #[error("{address} cannot be reached: {source}")]
+    #[error("{address} is unreachable: {source}")]
     Broken {
         /// The server, as `host:port`.
         address: String,
@@ -41,7 +42,7 @@ pub enum CallError {
         source: io::Error,
     },
     /// The server rejected the request.
-    #[error("{address} refused: {text} (code {code})")]
+    #[error("{address} rejected the request: {text} (code {code})")]
     Refused {
         /// The server, as `host:port`.
         address: String,
@@ -51,24 +52,24 @@ pub enum CallError {
         text: String,
     },
     /// The response of the named server could not be decoded.
-    #[error("{0} answered something that is not understood")]
+    #[error("failed to decode the response from {0}")]
     Malformed(String),
-    /// There is no such topic.
+    /// The topic does not exist.
     #[error("{0}")]
     NotFound(String),
-    /// A retry would not help.
+    /// The operation failed in a way that a retry cannot fix.
     #[error("{0}")]
     Impossible(String),
 }
 
 impl CallError {
-    /// Whether the server answered with this code.
+    /// Returns whether the server rejected the request with the response code `wanted`.
     pub fn is(&self, wanted: i32) -> bool {
         matches!(self, Self::Refused { code, .. } if *code == wanted)
     }
 }
 
-/// A queue of a topic, as its clients name it.
+/// A queue of a topic, identified as in RocketMQ's `MessageQueue`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Queue {
     /// The name of the broker group.
@@ -102,14 +103,14 @@ struct BrokerData {
 #[serde(rename_all = "camelCase")]
 struct Clusters {
     broker_addr_table: HashMap<String, BrokerData>,
-    /// Broker names by the name of their cluster.
+    /// The broker names, keyed by cluster name.
     cluster_addr_table: HashMap<String, Vec<String>>,
 }
 
-/// A request to send to a queue, without what belongs to the messages: system flag (`f`), when they were born (`g`), flag
-/// (`h`), properties (`i`), and whether they are a batch (`m`).
+/// Builds a send request for `queue`. The caller adds the message-specific fields: system flag
+/// (`f`), born timestamp (`g`), flag (`h`), properties (`i`) and batch flag (`m`).
 ///
-/// Each field has one letter: `raftmq_proto::remoting::codes::SEND_MESSAGE_V2`.
+/// The fields have one-letter names; see `raftmq_proto::remoting::codes::SEND_MESSAGE_V2`.
 pub fn send(code: i32, producer_group: &str, topic: &str, queue: &Queue) -> Frame {
     Frame::request(code)
         .with("a", producer_group)
@@ -122,13 +123,13 @@ pub fn send(code: i32, producer_group: &str, topic: &str, queue: &Queue) -> Fram
         .with("n", &queue.broker)
 }
 
-/// An open connection, or one that is being opened, shared by all calls that need it.
+/// An established or pending connection, shared by all requests to its address.
 type Connecting = Shared<BoxFuture<'static, Result<Arc<Link>, Arc<io::Error>>>>;
 
-/// Its name server, and connections to its brokers.
+/// A client for one cluster, with connections to its name server and brokers.
 pub struct Cluster {
     name_server: String,
-    /// Where the master of a broker name is.
+    /// The address of the master for each broker name.
     brokers: Mutex<HashMap<String, String>>,
     links: Mutex<HashMap<String, Connecting>>,
     credentials: Option<Credentials>,
@@ -141,13 +142,14 @@ impl Cluster {
         Self { name_server, brokers, links, credentials: credentials() }
     }
 
-    /// Asks the name server.
+    /// Sends a request to the name server.
     pub async fn ask(&self, request: Frame) -> Result<Frame, CallError> {
         match self.call(&self.name_server, request).await {
-            // Brokers answer only some of these requests.
+            // The address probably belongs to a broker, which supports only some name server
+            // requests.
             Err(error) if error.is(codes::REQUEST_CODE_NOT_SUPPORTED) => {
                 Err(CallError::Impossible(format!(
-                    "{} is not a name server: give the address of one",
+                    "{} is not a name server; specify the address of a name server",
                     self.name_server
                 )))
             }
@@ -155,7 +157,7 @@ impl Cluster {
         }
     }
 
-    /// Asks the master of a broker name.
+    /// Sends a request to the master of the named broker.
     pub async fn ask_broker(&self, broker: &str, request: Frame) -> Result<Frame, CallError> {
         let known = self.brokers.lock().get(broker).cloned();
         let address = match known {
@@ -164,19 +166,19 @@ impl Cluster {
                 self.brokers().await?;
                 let found = self.brokers.lock().get(broker).cloned();
                 found.ok_or_else(|| {
-                    CallError::Impossible(format!("broker {broker} has no master now"))
+                    CallError::Impossible(format!("broker {broker} currently has no master"))
                 })?
             }
         };
         let answer = self.call(&address, request.with("bname", broker)).await;
         if matches!(answer, Err(CallError::Broken { .. })) {
-            // It may have another address next time.
+            // Evict the cached address, because the master may have changed.
             self.brokers.lock().remove(broker);
         }
         answer
     }
 
-    /// All broker names, sorted.
+    /// Returns all broker names, sorted.
     pub async fn brokers(&self) -> Result<Vec<String>, CallError> {
         self.learn(self.clusters().await?.broker_addr_table.into_values());
         let mut names: Vec<_> = self.brokers.lock().keys().cloned().collect();
@@ -184,14 +186,14 @@ impl Cluster {
         Ok(names)
     }
 
-    /// All broker names, each with the address of its master.
+    /// Returns all broker names, each with the address of its master.
     pub async fn masters(&self) -> Result<Vec<(String, String)>, CallError> {
         self.brokers().await?;
         let masters = self.brokers.lock().clone();
         Ok(masters.into_iter().collect())
     }
 
-    /// Names of the clusters that the name server knows.
+    /// Returns the names of the clusters that are registered with the name server.
     pub async fn names(&self) -> Result<Vec<String>, CallError> {
         Ok(self.clusters().await?.cluster_addr_table.into_keys().collect())
     }
@@ -205,14 +207,14 @@ impl Cluster {
     fn learn(&self, brokers: impl IntoIterator<Item = BrokerData>) {
         let mut known = self.brokers.lock();
         for BrokerData { broker_name, broker_addrs } in brokers {
-            // Others are replicas.
+            // Broker ID 0 is the master; all other IDs are replicas.
             if let Some(master) = broker_addrs.get("0") {
                 known.insert(broker_name, master.clone());
             }
         }
     }
 
-    /// The queues of a topic, sorted; `None`: there is no such topic.
+    /// Returns the sorted queues of `topic`, or `None` if the topic does not exist.
     pub async fn queues(&self, topic: &str) -> Result<Option<Vec<Queue>>, CallError> {
         let ask = Frame::request(codes::GET_ROUTEINFO_BY_TOPIC)
             .with("topic", topic)
@@ -232,7 +234,7 @@ impl Cluster {
         Ok(Some(queues))
     }
 
-    /// What a server wrote.
+    /// Parses the JSON body of a response.
     pub fn json<T: for<'a> Deserialize<'a>>(&self, text: &[u8]) -> Result<T, CallError> {
         serde_json::from_slice(text).map_err(|_| CallError::Malformed(self.name_server.clone()))
     }
@@ -264,10 +266,11 @@ impl Cluster {
         }
     }
 
-    /// Calls to the same address share one connection. Calls to other addresses do not wait for it.
+    /// Returns the shared connection to `address`, and starts connecting if there is none. Requests
+    /// to other addresses do not wait for it.
     fn link(&self, address: &str) -> Connecting {
         let mut links = self.links.lock();
-        // The server has closed it since the last call.
+        // Drop the connections that the server has closed since the last request.
         links.retain(|_, link| !matches!(link.peek(), Some(Ok(link)) if link.is_closed()));
         let link = links.entry(address.to_owned()).or_insert_with(|| {
             let address = address.to_owned();
@@ -277,7 +280,7 @@ impl Cluster {
         link.clone()
     }
 
-    /// Removes a broken connection, unless another call has replaced it already.
+    /// Removes a failed connection, unless another request has already replaced it.
     fn forget(&self, address: &str, link: &Connecting) {
         let mut links = self.links.lock();
         if links.get(address).is_some_and(|known| known.ptr_eq(link)) {
@@ -286,15 +289,15 @@ impl Cluster {
     }
 }
 
-/// Whether the server did what it was asked for.
+/// Returns whether `code` means that the server executed the request.
 fn is_done(code: i32) -> bool {
     const DONE: [i32; 7] = [
         codes::SUCCESS,
-        // There is no message to pull.
+        // The pull succeeded but returned no messages.
         codes::PULL_NOT_FOUND,
         codes::PULL_RETRY_IMMEDIATELY,
         codes::PULL_OFFSET_MOVED,
-        // RocketMQ keeps the message that was sent, though a disk or a replica is slow.
+        // RocketMQ stored the message, although the disk or a replica is slow or unavailable.
         codes::FLUSH_DISK_TIMEOUT,
         codes::SLAVE_NOT_AVAILABLE,
         codes::FLUSH_SLAVE_TIMEOUT,
@@ -302,7 +305,8 @@ fn is_done(code: i32) -> bool {
     DONE.contains(&code)
 }
 
-/// Makes JSON of what RocketMQ writes for some tables: `{0:"address"}`.
+/// Quotes the numeric keys that RocketMQ writes in some maps, such as `{0:"address"}`, to produce
+/// valid JSON.
 fn quote_numbers(text: &str) -> String {
     let (mut quoted, mut in_text, mut rest) = (String::with_capacity(text.len()), false, text);
     while let Some(next) = rest.chars().next() {
@@ -323,15 +327,17 @@ fn quote_numbers(text: &str) -> String {
 }
 
 type Writer = Box<dyn AsyncWrite + Send + Unpin>;
-/// `None`: the server has closed the connection, and no answer comes any more.
+/// The in-flight requests, keyed by `opaque`. It becomes `None` when the server closes the
+/// connection.
 type Awaited = Arc<Mutex<Option<HashMap<i32, oneshot::Sender<Frame>>>>>;
 
-/// A connection, with many requests under way.
+/// A connection that multiplexes concurrent requests.
 struct Link {
-    /// A call takes the writer out, and puts it back after a complete write. If the write fails or is cancelled, the
-    /// connection cannot be used again: the server would read the next request as the rest of this one.
+    /// The write half. A request takes it out and restores it after a complete write. If the write
+    /// fails or is cancelled, the connection becomes unusable, because the server would read the
+    /// next request as the rest of the partial one.
     writer: tokio::sync::Mutex<Option<BufWriter<Writer>>>,
-    /// Who waits for an answer, by the number of the request.
+    /// The requests that await a response.
     awaited: Awaited,
     next: AtomicI32,
 }
@@ -351,7 +357,8 @@ impl Link {
         self.awaited.lock().is_none()
     }
 
-    /// `None`: nothing was sent, and this connection cannot be used any more.
+    /// Sends `request` and awaits its response. Returns `None` if nothing was sent because the
+    /// connection is unusable.
     async fn call(&self, mut request: Frame) -> io::Result<Option<Frame>> {
         request.opaque = self.next.fetch_add(1, Ordering::Relaxed);
         let (sender, answer) = oneshot::channel();
@@ -366,7 +373,7 @@ impl Link {
         tokio::time::timeout(ANSWER_LIMIT, open.write_all(&request)).await??;
         *writer = Some(open);
         drop(writer);
-        // Callers that are ready write first, so that all their requests leave together.
+        // Yield so that other ready requests are written first and share one flush.
         tokio::task::yield_now().await;
         let mut writer = self.writer.lock().await;
         let mut open = writer.take().ok_or(io::ErrorKind::ConnectionReset)?;
@@ -374,7 +381,7 @@ impl Link {
         *writer = Some(open);
         drop(writer);
         let answer = tokio::time::timeout(ANSWER_LIMIT, answer).await?;
-        // The reader has ended.
+        // A dropped sender means that the reader task has exited.
         answer.map(Some).map_err(|_| io::ErrorKind::ConnectionReset.into())
     }
 }
@@ -384,11 +391,11 @@ async fn listen(reader: impl AsyncRead + Unpin, awaited: Awaited) {
     while let Ok(Some(frame)) = read_frame(&mut reader, |_| true).await {
         let sender = awaited.lock().as_mut().and_then(|awaited| awaited.remove(&frame.opaque));
         if let Some(sender) = sender {
-            // An error means that nobody waits any more.
+            // Sending fails if the caller is no longer waiting.
             let _ = sender.send(frame);
         }
     }
-    // Those who wait learn it at once.
+    // Dropping the senders fails all pending requests immediately.
     *awaited.lock() = None;
 }
 
@@ -418,13 +425,13 @@ mod tests {
         assert!(matches!(refused, Ok(Err(CallError::Broken { .. }))));
     }
 
-    /// A copy of a large message would end with what belongs to other requests.
+    /// Otherwise the server would complete a large message with the bytes of later requests.
     #[tokio::test]
     async fn nothing_follows_a_request_that_was_cut_off() {
         let listener = bind().await;
         let address = listener.local_addr().unwrap().to_string();
         let cluster = Cluster::new(String::new());
-        // More than the kernel takes.
+        // The body exceeds the kernel's socket buffers.
         let large = Frame::request(codes::SEND_MESSAGE_V2).with_body(vec![0_u8; 64 << 20]);
         let begun = async {
             let (mut stream, _) = listener.accept().await.unwrap();
@@ -432,7 +439,7 @@ mod tests {
             stream
         };
         let _cut_off = tokio::select! {
-            _ = cluster.call(&address, large) => panic!("nobody reads it"),
+            _ = cluster.call(&address, large) => panic!("the unread request must not complete"),
             stream = begun => stream,
         };
         let answer = async {
@@ -446,7 +453,7 @@ mod tests {
         answered.unwrap();
     }
 
-    /// Otherwise the first call after a server was restarted waits for its time limit.
+    /// Otherwise the first request after a server restart would wait for its timeout.
     #[tokio::test]
     async fn a_connection_that_the_server_has_closed_is_not_used() {
         let listener = bind().await;

@@ -1,4 +1,4 @@
-//! Where the queues of a topic are, and keeping that knowledge fresh.
+//! The route of a topic, which maps its queues to brokers, and its periodic refresh.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,42 +16,42 @@ use super::CallError;
 use super::link::Link;
 use super::links::first_answer;
 
-/// How often a route is asked again, as official clients do.
+/// The interval between route refreshes, as in the official clients.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
-/// Shortest time between two questions, however many calls fail.
+/// The minimum interval between two refreshes, regardless of how many requests fail.
 const REFRESH_PAUSE: Duration = Duration::from_millis(200);
 
-/// The queues of one topic, in the server's order.
+/// The queues of one topic, in the order that the server returned.
 #[derive(Clone, Debug)]
 pub struct Route {
-    /// At least one.
+    /// The queues, of which there is at least one.
     pub queues: Vec<Queue>,
-    /// Every broker of the route once, in order of appearance: the leader's group first.
+    /// The distinct brokers in order of first appearance, which puts a broker group's leader first.
     pub brokers: Vec<Broker>,
 }
 
-/// One queue as a producer or consumer may address it.
+/// A queue that a producer or consumer can address.
 #[derive(Clone, Debug)]
 pub struct Queue {
-    /// Its id. Servers take it as a hint.
+    /// The queue ID, which servers treat as a hint.
     pub id: i32,
-    /// Position in [`Route::brokers`].
+    /// The index of the queue's broker in [`Route::brokers`].
     pub broker: usize,
-    /// As the server sent it, to be sent back in requests.
+    /// The queue as the server sent it, which is echoed in requests.
     pub(crate) wire: MessageQueue,
 }
 
 /// One broker of a route.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Broker {
-    /// Its name.
+    /// The broker name.
     pub name: String,
-    /// `host:port`.
+    /// The address, as `host:port`.
     pub address: String,
 }
 
 impl Route {
-    /// One for each broker group, with its queues and brokers alone.
+    /// Splits the route into one route per broker group.
     pub(crate) fn by_broker_group(&self) -> Vec<Route> {
         let mut broker_groups: BTreeMap<&str, Vec<MessageQueue>> = BTreeMap::new();
         for queue in &self.queues {
@@ -61,7 +61,7 @@ impl Route {
         broker_groups.into_values().map(Self::from_wire).collect()
     }
 
-    /// Reads the answer of a server, and leaves out queues without a usable broker.
+    /// Builds a route from a server's response, and skips queues without a usable broker.
     pub(crate) fn from_wire(queues: Vec<MessageQueue>) -> Self {
         let mut route = Route { queues: Vec::new(), brokers: Vec::new() };
         let mut positions = BTreeMap::new();
@@ -79,13 +79,14 @@ impl Route {
 }
 
 impl Queue {
-    /// Whether messages may be sent to it: a broker group that is being drained only gives them out.
+    /// Returns whether messages may be sent to the queue. The queues of a draining broker group are
+    /// read-only.
     pub(crate) fn is_writable(&self) -> bool {
         self.wire.permission() != Permission::Read
     }
 }
 
-/// Clients only use brokers with id 0, and a broker without an address is of no use.
+/// Returns the queue's broker if it has an address and the ID 0. Clients ignore all other brokers.
 fn usable_broker(queue: &MessageQueue) -> Option<Broker> {
     let broker = queue.broker.as_ref()?;
     let address = broker.endpoints.as_ref()?.addresses.first()?;
@@ -98,7 +99,7 @@ fn usable_broker(queue: &MessageQueue) -> Option<Broker> {
         .then(|| Broker { name: broker.name.clone(), address: format!("{host}:{}", address.port) })
 }
 
-/// A route that is asked again from time to time, and at once when something failed.
+/// A cached route that is refreshed periodically, and promptly after a failed request.
 pub(crate) struct RouteWatch {
     current: Arc<RwLock<Arc<Route>>>,
     outdated: Arc<Notify>,
@@ -106,7 +107,7 @@ pub(crate) struct RouteWatch {
 }
 
 impl RouteWatch {
-    /// Asks the endpoints in turn until one answers.
+    /// Queries the endpoints in order until one responds, and starts the refresh task.
     pub(crate) async fn start(endpoints: Vec<Link>, topic: String) -> Result<Self, CallError> {
         let route = query(&endpoints, &topic).await?;
         let current = Arc::new(RwLock::new(Arc::new(route)));
@@ -120,7 +121,7 @@ impl RouteWatch {
         Arc::clone(&self.current.read())
     }
 
-    /// Says that a call failed, which a change of the route may explain.
+    /// Requests an early refresh after a failed request, because the route may have changed.
     pub(crate) fn refresh_soon(&self) {
         self.outdated.notify_one();
     }
@@ -139,12 +140,12 @@ async fn refresh(
     outdated: Arc<Notify>,
 ) {
     loop {
-        // Either way it is time.
+        // Refresh when the interval elapses or a refresh is requested, whichever comes first.
         let _elapsed = tokio::time::timeout(REFRESH_INTERVAL, outdated.notified()).await;
         match query(&endpoints, &topic).await {
             Ok(route) => *current.write() = Arc::new(route),
-            // The old route may still be right: it is all there is.
-            Err(error) => debug!(%error, topic, "could not refresh the route"),
+            // Keep the previous route, which may still be correct.
+            Err(error) => debug!(%error, topic, "failed to refresh the route"),
         }
         tokio::time::sleep(REFRESH_PAUSE).await;
     }

@@ -1,9 +1,9 @@
-//! The telemetry stream to one broker: settings out, settings back, then kept open.
+//! The telemetry stream to one broker, which exchanges settings and then stays open.
 //!
-//! Invariant: the stream is open as long as [`Session::is_alive`] says so; a broker that has ended
-//! it, or asks the client to reconnect, is greeted again before the next call.
+//! [`Session::is_alive`] reports whether the stream is open. If the broker closes the stream or
+//! requests a reconnect, the client opens a new session before its next request.
 //!
-//! Not here: checks of transactions and messages, which this client does not do.
+//! Transaction checks and message verification are not supported.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -32,7 +32,7 @@ use tracing::debug;
 use super::CallError;
 use super::identity::Identity;
 
-/// How often a server is told that this client lives, as official clients do.
+/// The interval between heartbeats, as in the official clients.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// An open telemetry stream. Dropping it closes the stream.
@@ -42,7 +42,7 @@ pub(crate) struct Session {
     task: AbortHandle,
 }
 
-/// How to reach a broker.
+/// The parameters for opening a session with a broker.
 pub(crate) struct Peer<'a> {
     pub(crate) address: &'a str,
     pub(crate) identity: &'a Identity,
@@ -53,7 +53,7 @@ pub(crate) struct Peer<'a> {
 impl Session {
     const RPC: &'static str = "Telemetry";
 
-    /// Opens the stream, sends `settings` and waits for the server's.
+    /// Opens the stream, sends `settings` and waits for the server's settings.
     pub(crate) async fn open(peer: Peer<'_>, settings: Settings) -> Result<Self, CallError> {
         let (address, timeout) = (peer.address.to_owned(), peer.timeout);
         match tokio::time::timeout(timeout, Self::exchange(peer, settings)).await {
@@ -62,7 +62,7 @@ impl Session {
         }
     }
 
-    /// What the server makes of the settings.
+    /// Returns the settings with which the server responded.
     pub(crate) fn granted(&self) -> &Settings {
         &self.granted
     }
@@ -75,12 +75,13 @@ impl Session {
         let heartbeat = heartbeat(&settings);
         let (commands, outgoing) = mpsc::channel(8);
         let first = TelemetryCommand { status: None, command: Some(Command::Settings(settings)) };
-        // The channel is empty and its other end in hand: there is room.
+        // This cannot fail, because the channel is empty and its receiver is alive.
         let _sent = commands.try_send(first);
-        // No deadline: the stream lives as long as the client.
+        // The stream has no deadline, because it lives as long as the client.
         let request = peer.identity.request(ReceiverStream::new(outgoing), None);
         let broken = |status: tonic::Status| match status.code() {
-            // What a broker has against the settings, such as a group that does not exist.
+            // The broker rejected the settings, for example because the consumer group does not
+            // exist.
             tonic::Code::InvalidArgument => CallError::Refused {
                 address: peer.address.to_owned(),
                 rpc: Self::RPC,
@@ -117,13 +118,15 @@ impl Drop for Session {
     }
 }
 
-/// Apache's brokers do not say more than that the settings are wrong.
+/// Returns the status code from RaftMQ's trailer. Apache's brokers send no specific code, so the
+/// default is `BadRequest`.
 fn refusal_code(status: &tonic::Status) -> Code {
     let code = header(status.metadata(), CODE_TRAILER).parse::<i32>().ok();
     code.and_then(|code| Code::try_from(code).ok()).unwrap_or(Code::BadRequest)
 }
 
-/// The settings in the server's answer; `None` for another command that came before it.
+/// Extracts the settings from the server's response, or returns `None` for any other command that
+/// precedes them.
 fn settings_of(
     address: &str,
     command: Option<TelemetryCommand>,
@@ -178,7 +181,7 @@ impl OpenStream {
                 },
                 _ = ticks.tick() => {
                     let request = self.identity.request(self.heartbeat.clone(), Some(timeout));
-                    // A dead connection ends the stream as well, which is noticed there.
+                    // A dead connection also ends the stream, which the other branch detects.
                     if let Err(status) = self.client.heartbeat(request).await {
                         debug!(%status, "heartbeat failed");
                     }
@@ -188,18 +191,18 @@ impl OpenStream {
         self.alive.store(false, Ordering::Release);
     }
 
-    /// Carries out a command of the server; false when it wants the client to reconnect.
+    /// Handles a command from the server. Returns `false` if the server requests a reconnect.
     fn obey(&self, command: &TelemetryCommand) -> bool {
         let answer = match &command.command {
             Some(Command::ReconnectEndpointsCommand(_)) => return false,
             Some(Command::PrintThreadStackTraceCommand(_) | Command::VerifyMessageCommand(_)) => {
                 let code = Code::NotImplemented.into();
-                let message = "the raftmq command line client does not do this".to_owned();
+                let message = "the raftmq client does not support this command".to_owned();
                 TelemetryCommand { status: Some(Status { code, message }), command: None }
             }
             _ => return true,
         };
-        // A server that does not read its own stream gets no answer.
+        // The response is dropped if the server does not read the stream.
         let _answered = self.commands.try_send(answer);
         true
     }

@@ -1,7 +1,7 @@
 apiVersion: v2
 name: raftmq
-description: A message broker with one replicated log, for RocketMQ clients
+description: A Raft-replicated, RocketMQ-compatible message broker
 type: application
 version: 0.1.0
-# Ordinals of a StatefulSet, and the label pod-index.
+# Required for StatefulSet start ordinals and the pod-index label.
 kubeVersion: ">=1.28.0-0"

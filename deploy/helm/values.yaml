@@ -1,30 +1,34 @@
-# Everything that can be set. values.schema.json refuses what is not here; profiles/ has values for whole clusters.
+# All supported values. values.schema.json rejects any other key. profiles/ has complete examples.
 
 image: raftmq:latest
 
-# The user and group id of all pods: any but 0. null where the cluster chooses it, as OpenShift does.
+# The non-zero user and group id of all pods. Set it to null if the cluster assigns the id, as
+# OpenShift does.
 userId: 10001
 
-# Broker groups: "broker-" and letters. Each has nodes and disks of its own. One more line is one more group, and adding
-# it restarts nobody. A group can override any value of `broker`: {nodes: 5}
+# The broker groups, each with separate nodes and disks. A name is "broker-" followed by lowercase
+# letters. Adding a group restarts no existing pod. A group can override any value of `broker`, for
+# example {nodes: 5}.
 groups:
   broker-a: {}
 
 broker:
   nodes: 3
   storage:
-    # Empty: the default one of the Kubernetes cluster.
+    # The storage class. Empty selects the cluster's default class.
     class: ""
     size: 10Gi
   resources:
     requests: {cpu: 250m, memory: 512Mi}
-    # No limit of CPU: a throttled leader misses heartbeats, and loses its leadership.
+    # There is no CPU limit, because a throttled leader misses heartbeats and loses its leadership.
     limits: {memory: 1Gi}
-  # Settings, by the names of their environment variables, such as RAFTMQ_RETENTION_MS: "86400000"
+  # Broker settings as environment variables, such as RAFTMQ_RETENTION_MS: "86400000".
   env: {}
-  # The first two digits of the ports with external.access nodePorts: 30, 31 or 32, another one for each group.
+  # The first two digits of the node ports if external.access is nodePorts: 30, 31 or 32. Each group
+  # needs a different value.
   nodePorts: 30
-  # How long a pod that is to stop waits for the other nodes of its group to be ready. Then clients get 35 s to move.
+  # The maximum time that a terminating pod waits for the other nodes of its group to be ready.
+  # Clients then have another 35 s to move to those nodes.
   drainSeconds: 240
 
 namesrv:
@@ -32,43 +36,49 @@ namesrv:
     requests: {cpu: 50m, memory: 32Mi}
     limits: {memory: 256Mi}
 
-# hosts: never two nodes of a group on one machine, and in different zones if possible. zones: evenly over three zones or
-# more, or not at all. preferred: on different machines if possible.
+# The placement of a group's nodes:
+#   hosts       on different machines, and in different zones if possible
+#   zones       evenly across at least three zones; otherwise pods stay pending
+#   preferred   on different machines if possible
 spread: hosts
 
-# Needs the Secret <release>-security, which deploy/README.md shows how to make.
+# Requires the Secret <release>-security. deploy/README.md shows how to create it.
 security:
-  # Between servers, and for clients that want it.
+  # Enables TLS between servers, and offers it to clients.
   tls: true
-  # Clients and operators sign in.
+  # Requires clients and admins to authenticate.
   users: true
-  # Who can connect without TLS: clients, nobody, or everybody while a running cluster is switched over.
+  # The callers that may connect without TLS: `clients`, `nobody`, or `everybody` (for migrating a
+  # running cluster to TLS).
   plaintext: clients
-  # Of cert-manager, such as {name: my-ca, kind: ClusterIssuer}. It makes the certificates then.
+  # A cert-manager issuer, such as {name: my-ca, kind: ClusterIssuer}. If it is set, cert-manager
+  # issues the certificates.
   issuer: {}
 
-# Clients outside the Kubernetes cluster: "From outside the cluster" in deploy/README.md.
+# Access for clients outside Kubernetes. See "From outside the cluster" in deploy/README.md.
 external:
-  # loadBalancers: one for each node. oneLoadBalancer: for all nodes of a group. nodePorts: ports of the machines.
+  # `none`, `loadBalancers` (one per node), `oneLoadBalancer` (one per group) or `nodePorts`.
   access: none
-  # Where the names of the load balancers are, such as mq.example.com. For nodePorts: a name or IPv4 address of the machines.
+  # The DNS domain of the load balancers, such as mq.example.com. For nodePorts, a host name or IPv4
+  # address of the machines.
   domain: ""
-  # Of the Services, for your cloud.
+  # Cloud-specific annotations for the external Services.
   annotations: {}
 
-# Who can connect to which ports, as lists of NetworkPolicyPeer. Empty: everybody.
+# The sources that may connect, as lists of NetworkPolicyPeer. An empty list allows all sources.
 networkPolicy:
   clients: []
-  # And to the console, which has the same port.
+  # Also applies to the console, which shares the metrics port.
   metrics: []
 
-# For the Prometheus operator, and for Grafana's sidecar.
+# Resources for the Prometheus operator and for Grafana's dashboard sidecar.
 monitoring:
   podMonitor: false
   rules: false
   dashboards: false
-  # By which your Prometheus finds them, such as {release: prometheus}
+  # The labels by which Prometheus selects these resources, such as {release: prometheus}.
   labels: {}
 
-# More fields of every pod: nodeSelector, tolerations, imagePullSecrets, priorityClassName.
+# Extra fields for every pod spec, such as nodeSelector, tolerations, imagePullSecrets or
+# priorityClassName.
 pod: {}

@@ -1,9 +1,11 @@
 # Two independent name servers.
 #
-# Brokers register at every address in their name_servers list. With one Service over both they would have one
-# address, and only one name server would hear of each registration. So each has a Service of its own, for the
-# brokers, and a third Service over both is what clients are given. A StatefulSet has no state to keep here: it
-# restarts one name server after the other, and stops at the first that does not come back.
+# Brokers register with every address in their name_servers list. Behind a single Service, only one
+# name server would receive each registration. Each name server therefore has a dedicated Service
+# for brokers, and clients use a third Service that covers both.
+#
+# Name servers are stateless. They run as a StatefulSet because its rolling update restarts them one
+# at a time, and stops if one does not become ready.
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -15,7 +17,7 @@ spec:
     matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: namesrv}
   policyTypes: [Ingress]
   ingress:
-    # Brokers register where clients ask.
+    # Brokers register on the same port on which clients query routes.
     - ports:
         - {port: client}
         - {port: classic}
@@ -49,7 +51,7 @@ metadata:
   name: raftmq-namesrv-a
   labels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: namesrv}
 spec:
-  # Brokers must reach a name server that is not ready: it becomes ready by hearing from them.
+  # A name server becomes ready when brokers register, so they must be able to reach it before that.
   publishNotReadyAddresses: true
   selector: {statefulset.kubernetes.io/pod-name: raftmq-namesrv-0}
   ports:
@@ -62,7 +64,7 @@ metadata:
   name: raftmq-namesrv-b
   labels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: namesrv}
 spec:
-  # Brokers must reach a name server that is not ready: it becomes ready by hearing from them.
+  # A name server becomes ready when brokers register, so they must be able to reach it before that.
   publishNotReadyAddresses: true
   selector: {statefulset.kubernetes.io/pod-name: raftmq-namesrv-1}
   ports:
@@ -78,7 +80,8 @@ spec:
   serviceName: raftmq-namesrv
   replicas: 2
   podManagementPolicy: Parallel
-  # All machines send clients to a restarted name server after some seconds. Only then may the other one restart.
+  # All machines need a few seconds to route clients to a restarted name server. The other name
+  # server must not restart before then.
   minReadySeconds: 5
   selector:
     matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: namesrv}
@@ -88,7 +91,7 @@ spec:
       annotations: {prometheus.io/scrape: "true", prometheus.io/port: "8080"}
     spec:
       automountServiceAccountToken: false
-      # The variables it would add begin with RAFTMQ_, like those that are configuration.
+      # Service link variables would start with RAFTMQ_ and collide with the configuration variables.
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
@@ -99,7 +102,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       affinity:
         podAntiAffinity:
-          # So that one machine is enough to try it. The chart's other profiles require a machine for each.
+          # Allows a trial on one machine. The chart's other profiles require one machine per pod.
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
               podAffinityTerm:
@@ -114,7 +117,7 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
-          # More settings of all servers, if there are any: README.md.
+          # Optional extra settings for all servers. See README.md.
           envFrom:
             - configMapRef: {name: raftmq-security, optional: true}
           args: [namesrv]
@@ -135,7 +138,8 @@ spec:
             failureThreshold: 60
           readinessProbe:
             httpGet: {path: /readyz, port: http}
-            # It starts without routes, and leaders register every 2 s: no client before that.
+            # A name server starts without routes, and leaders register every 2 s. The delay keeps
+            # clients away until then.
             initialDelaySeconds: 5
             periodSeconds: 5
             timeoutSeconds: 5
@@ -159,5 +163,5 @@ spec:
               - secret:
                   name: raftmq-security
                   optional: true
-                  # Without the first user: a name server needs no secret key of an administrator.
+                  # Omits first-user, because a name server does not need the admin's secret key.
                   items: [{key: ca.crt, path: ca.crt}, {key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]

@@ -1,12 +1,18 @@
-//! Access to files, tables, connections, threads, locks and clocks, in the manner of RocksDB's `Env`.
+//! The environment abstraction: files, key-value store, network, threads, locks and clocks, similar
+//! to RocksDB's `Env`.
 //!
-//! The replicated log and the broker reach these things only through this crate. In the product they
-//! are those of the standard library, tokio and RocksDB, without a layer in between. With the cargo
-//! feature `simulation` they are simulated: one thread, virtual time, disks that lose what was not
-//! flushed, links that stall and break (`docs/decisions/0012-simulation.md`). Both sides have the same
-//! items with the same signatures, as far as they are used.
+//! The replicated log and the broker access these resources only through this crate. The
+//! implementation is selected at compile time:
 //!
-//! Not here: any decision of the product. What is written here twice is not tested by the simulation.
+//! - By default, the items are re-exports of, or thin wrappers around, the standard library, tokio
+//!   and RocksDB.
+//! - With the cargo feature `simulation`, they are deterministic simulations that run on one thread
+//!   in virtual time. Disks lose unflushed data, and network links stall and break (see
+//!   `docs/decisions/0012-simulation.md`).
+//!
+//! Both implementations provide the items that other crates use under the same names and with
+//! compatible signatures. Keep product logic out of this crate, because the simulation does not
+//! test code that exists once per implementation.
 
 #[cfg(not(feature = "simulation"))]
 mod real;
@@ -19,6 +25,7 @@ pub use self::real::*;
 #[cfg(feature = "simulation")]
 pub use self::simulated::*;
 
-/// Payload of the panic that ends a process whose tables cannot be read: the reason. The next start makes the tables again.
+/// The panic payload that terminates a process whose state store is corrupt. It contains the cause.
+/// The state store is rebuilt on the next start.
 #[derive(Debug)]
 pub struct DamagedTables(pub String);

@@ -1,4 +1,4 @@
-//! Compressed bodies of messages.
+//! Fuzzes the decompression of message bodies.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

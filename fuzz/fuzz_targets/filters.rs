@@ -1,4 +1,5 @@
-//! Filter expressions of consumers, each asked about the properties of a message, which follow a zero byte.
+//! Fuzzes consumer filter expressions. The input is an expression, a zero byte, and the message
+//! properties to evaluate it against.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

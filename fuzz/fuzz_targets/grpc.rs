@@ -1,5 +1,5 @@
-//! What gRPC clients and operators send: limits are checked on the encoded bytes, then the message is decoded.
-//! Input that begins with `?`, as no protobuf message does, is a request to the console.
+//! Fuzzes gRPC client and admin requests, including the limit checks that precede decoding. Input
+//! that starts with `?`, which no protobuf message does, is also treated as a console request.
 #![no_main]
 
 use bytes::Bytes;
@@ -18,7 +18,7 @@ use tonic::codegen::http::HeaderMap;
 use tonic::codegen::http::HeaderValue;
 
 fn decode<M: Message + Name + Default + Send + 'static>(data: &[u8]) {
-    // Not compressed, and its length.
+    // The gRPC frame header: a compression flag of zero, followed by the length.
     let mut frame = vec![0];
     frame.extend_from_slice(&(data.len() as u32).to_be_bytes());
     frame.extend_from_slice(data);

@@ -1,4 +1,4 @@
-//! Receipt handles and recall handles, which clients send back.
+//! Fuzzes the parsing of the receipt handles and recall handles that clients send.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,5 @@
-//! Files of the commit log as a node that is down has them: a segment with its footer, and the file with the vote.
+//! Fuzzes offline inspection of the commit log: a segment with its footer, and the metadata file
+//! that stores the vote.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,5 @@
-//! What servers send each other: Raft messages, frames of the log, commands in them, relayed calls, and registrations.
+//! Fuzzes messages between servers: Raft RPCs, log frames and their commands, forwarded requests,
+//! and route registrations.
 #![no_main]
 
 use std::time::Duration;
@@ -16,7 +17,7 @@ use raftmq_proto::route::Shape;
 use raftmq_proto::v2::Resource;
 use raftmq_raft_store::commit_log::format;
 
-/// Registers a route with a name server, and asks for its first topic in both protocols.
+/// Registers a route with a name server, and queries its first topic through both protocols.
 fn register(request: raftmq::RegisterRequest) -> Option<()> {
     let route = request.route?;
     let name = route.topics.first().map(|topic| topic.name.clone()).unwrap_or_default();

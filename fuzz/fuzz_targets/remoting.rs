@@ -1,4 +1,5 @@
-//! What classic clients send: frames with both forms of a header, their signature, and what stands in bodies and fields.
+//! Fuzzes remoting requests: frames in both header encodings, their signatures, header fields and
+//! bodies.
 #![no_main]
 
 use futures::FutureExt;
@@ -10,7 +11,8 @@ use raftmq_proto::remoting::record;
 use raftmq_proto::signature::Signed;
 
 fuzz_target!(|data: &[u8]| {
-    // Without a frame around it: most changes to a body would break the length of its frame.
+    // JSON bodies are fuzzed without a frame, because most mutations would invalidate the frame
+    // length.
     raftmq_broker::fuzzing::json_body(data);
     let mut stream = data;
     while let Some(Ok(Some(frame))) = read_frame(&mut stream, |_| true).now_or_never() {
@@ -18,7 +20,7 @@ fuzz_target!(|data: &[u8]| {
         let _ = properties::parse(frame.text("properties"));
         let _ = record::decode_batch(frame.body.clone());
         let _ = record::Record::decode_all(frame.body.clone());
-        // Without its length.
+        // `decode` expects the frame without its 4-byte length prefix.
         assert!(Frame::decode(frame.encode().slice(4..)).is_ok(), "{frame:?}");
     }
 });

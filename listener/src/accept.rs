@@ -1,7 +1,8 @@
-//! The accept loop: from a bound socket to a stream of connections, within limits.
+//! The accept loop, which turns a bound socket into a stream of connections and enforces the
+//! connection limits.
 //!
-//! Invariants: the loop itself never waits for a client, only for the system and for connections that
-//! are being closed; it ends when [`Incoming`] is dropped, and nothing else ends it.
+//! The loop never waits for a client, only for the operating system and for evicted connections to
+//! close. It runs until [`Incoming`] is dropped.
 
 use std::io;
 use std::net::SocketAddr;
@@ -31,7 +32,7 @@ use crate::tls;
 use crate::tls::Certificates;
 use crate::tls::Role;
 
-/// A bound port on which nothing is accepted yet.
+/// A bound port that does not accept connections yet.
 pub struct Listener {
     tcp: TcpListener,
     tls: Option<Certificates>,
@@ -43,20 +44,20 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Binds `address` (`host:port`; port 0 takes a free one). Without `tls`, only plaintext is
-    /// accepted.
+    /// Binds `address` (`host:port`; port 0 selects a free port). If `tls` is `None`, only
+    /// plaintext is accepted.
     ///
     /// # Errors
-    /// What the system says: the address is in use, is not ours, or its name does not resolve.
+    /// Returns an error if the address is in use, is not local, or cannot be resolved.
     pub async fn bind(address: &str, tls: Option<Certificates>) -> io::Result<Self> {
         Ok(Self::new(TcpListener::bind(address).await?, tls))
     }
 
-    /// A port for other nodes that was bound before, with the certificates of this process. Must be called within a tokio
-    /// runtime.
+    /// Creates a peer port from a bound socket. The port uses this process's certificates and
+    /// requires [`Role::Node`]. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// What the system says.
+    /// Returns an error if the socket cannot be made non-blocking or registered with the runtime.
     pub fn from_std(tcp: std::net::TcpListener) -> io::Result<Self> {
         tcp.set_nonblocking(true)?;
         Ok(Self::new(TcpListener::from_std(tcp)?, tls::own()).role(Role::Node))
@@ -75,47 +76,49 @@ impl Listener {
         self
     }
 
-    /// Takes its connections out of the number that `other` may have: together they hold no more.
+    /// Shares the connection slots of `other`, so that its limit applies to both ports together.
     pub fn sharing_places(mut self, other: &Self) -> Self {
         self.places = other.places.clone();
         self
     }
 
-    /// Asks whoever connects for a certificate, if there is a CA, and refuses those who are less than `role`. Without this,
-    /// everybody is a client.
+    /// Requests a client certificate if a CA is configured, and rejects connections whose role is
+    /// lower than `role`. By default, no certificate is requested and every connection is treated
+    /// as a client.
     pub fn role(mut self, role: Role) -> Self {
         self.role = Some(role);
         self
     }
 
-    /// Sets the label `port` of every metric, `clients` unless it is called.
+    /// Sets the `port` label of this port's metrics. The default is `clients`.
     pub fn name(mut self, name: &'static str) -> Self {
         self.name = name;
         self
     }
 
-    /// Where connections go that speak the remoting protocol; they are refused unless this is called.
+    /// Sends connections that use the remoting protocol to `connections`. By default, they are
+    /// rejected.
     pub fn classic(mut self, connections: mpsc::Sender<Connection>) -> Self {
         self.classic = Some(connections);
         self
     }
 
-    /// The address that was bound, with the real port.
+    /// Returns the bound address, including the port that the operating system assigned.
     ///
     /// # Errors
-    /// What the system says; not seen on a bound socket.
+    /// Returns the operating system's error, which is not expected for a bound socket.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.tcp.local_addr()
     }
 
-    /// Starts to accept clients that speak HTTP/2. Must be called within a tokio runtime.
+    /// Starts accepting HTTP/2 connections. Must be called within a tokio runtime.
     ///
-    /// Dropping the stream closes the port; connections that were handed out stay open.
+    /// Dropping the stream closes the port. Connections that were already yielded stay open.
     pub fn into_incoming(self) -> Incoming {
         self.accept(Protocol::Http2)
     }
 
-    /// Starts to accept classic clients, and nobody else. See [`Self::into_incoming`].
+    /// Starts accepting remoting connections only. Otherwise behaves like [`Self::into_incoming`].
     pub fn into_classic(self) -> Incoming {
         self.accept(Protocol::Remoting)
     }
@@ -125,7 +128,8 @@ impl Listener {
     }
 
     pub(crate) fn accept(self, protocol: Protocol) -> Incoming {
-        // Small: what waits here has said what it wants and expects an answer soon.
+        // The queue is short, because its connections have completed the handshake and expect a
+        // response soon.
         let (ready, receiver) = mpsc::channel(64);
         let acceptor = Acceptor {
             tls: self.tls,
@@ -137,14 +141,14 @@ impl Listener {
             classic: self.classic,
             ready,
         };
-        // The task ends automatically: the channel closes when the stream is dropped.
+        // The task exits when the stream is dropped, which closes the channel.
         tokio::spawn(Arc::new(acceptor).run(self.tcp));
         Incoming { receiver }
     }
 }
 
-/// The connections of a port, in the order in which their handshakes ended. Never ends and never
-/// yields an error: failures to accept are waited out.
+/// A stream of a port's connections, in the order in which their handshakes completed. It never
+/// ends and never yields an error, because failures to accept are retried with backoff.
 pub struct Incoming {
     receiver: mpsc::Receiver<Connection>,
 }
@@ -157,7 +161,8 @@ impl Stream for Incoming {
     }
 }
 
-/// A port that accepts. Its tasks share this, but not the socket: that is closed with the accept loop.
+/// The state that the accept loop shares with the handshake tasks. It excludes the socket, so that
+/// the port closes as soon as the loop exits.
 struct Acceptor {
     tls: Option<Certificates>,
     role: Option<Role>,
@@ -183,12 +188,12 @@ impl Acceptor {
                     peer.set_ip(peer.ip().to_canonical());
                     self.admit(tcp, peer).await;
                 }
-                // The client gave up while it was in the queue.
+                // The client disconnected while it was in the listen backlog.
                 Err(error) if is_about_one_client(&error) => {}
                 Err(error) => {
                     self.metrics.accept_failed();
                     let pause = backoff.next().min(self.limits.accept_pause_max);
-                    warn!(%error, port = self.metrics.port, ?pause, "could not accept connections");
+                    warn!(%error, port = self.metrics.port, ?pause, "failed to accept connections");
                     tokio::select! {
                         () = self.ready.closed() => return,
                         () = tokio::time::sleep(pause) => {}
@@ -198,7 +203,8 @@ impl Acceptor {
         }
     }
 
-    /// Starts the handshake in a task of its own, or closes the connection when the port is full.
+    /// Acquires a slot and spawns the handshake task. Closes the connection if the port is full and
+    /// no connection can be evicted.
     async fn admit(self: &Arc<Self>, tcp: TcpStream, peer: SocketAddr) {
         let place = match self.places.take(peer) {
             Some(place) => place,
@@ -206,18 +212,19 @@ impl Acceptor {
                 self.metrics.refused(Refusal::TooManyConnections);
                 match self.places.take_over(peer).await {
                     Some(place) => place,
-                    None => return debug!(%peer, "connection refused: too many are open"),
+                    None => return debug!(%peer, "connection rejected: connection limit reached"),
                 }
             }
         };
-        // Bounded in number by the places and in time by the time-out.
+        // The slots bound the number of these tasks, and the handshake timeout bounds their
+        // duration.
         tokio::spawn(self.clone().open(tcp, peer, place));
     }
 
-    /// Finds out which protocol a new client speaks, and hands the connection out.
+    /// Performs the handshake and sends the connection to the queue for its protocol.
     async fn open(self: Arc<Self>, tcp: TcpStream, peer: SocketAddr, mut place: ConnectionSlot) {
         let Self { protocol, metrics, ready, .. } = &*self;
-        // Answers are small and wait for nothing: without this, Nagle's algorithm holds them back.
+        // Responses are small and latency-sensitive, so Nagle's algorithm must not delay them.
         let Ok(()) = tcp.set_nodelay(true) else { return };
         let Ok(mut local_address) = tcp.local_addr() else { return };
         local_address.set_ip(local_address.ip().to_canonical());
@@ -233,14 +240,17 @@ impl Acceptor {
             Ok(Err(HandshakeError::Silent)) => return,
             Ok(Err(error)) => {
                 if error.is_about_tls() && metrics.refusal_log.is_due() {
-                    warn!(%peer, port = metrics.port, %error, "connection refused (logged once a minute)");
+                    warn!(
+                        %peer, port = metrics.port, %error,
+                        "connection rejected (logged once a minute)"
+                    );
                 } else {
-                    debug!(%peer, %error, "connection refused");
+                    debug!(%peer, %error, "connection rejected");
                 }
                 return metrics.refused(Refusal::Malformed);
             }
             Err(_) => {
-                debug!(%peer, ?silence_max, "connection refused: the handshake took too long");
+                debug!(%peer, ?silence_max, "connection rejected: handshake timed out");
                 return metrics.refused(Refusal::Timeout);
             }
         };
@@ -251,12 +261,13 @@ impl Acceptor {
         };
         let open = metrics.open(opened.transport.name());
         let connection = Connection::new(opened, local_address, place, open);
-        // An error means that the port was closed meanwhile; the connection goes with it.
+        // Sending fails only if the port has been closed, in which case the connection is dropped.
         let _closed = ready.send(connection).await;
     }
 }
 
-/// Errors that concern the connection at the head of the queue and not the port (accept(2)).
+/// Returns whether an `accept(2)` error affects only the pending connection, not the listening
+/// socket.
 fn is_about_one_client(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -267,8 +278,8 @@ fn is_about_one_client(error: &io::Error) -> bool {
     )
 }
 
-/// Pauses after failures of the port: without file descriptors an accept fails at once, again and
-/// again, and the same queue head is offered each time.
+/// Exponential backoff after errors of the listening socket. Without free file descriptors,
+/// `accept` fails immediately and leaves the connection in the backlog, so the loop would spin.
 #[derive(Default)]
 struct Backoff {
     failures: u32,

@@ -1,6 +1,7 @@
 //! A certificate authority (CA) for the brokers, name servers and operators of one cluster.
 //!
-//! It is a certificate and a key in two files, and nothing else: whoever has the key can make certificates for anybody.
+//! The CA consists only of a certificate file and a key file. Access to the key is sufficient to
+//! issue a certificate for any identity.
 
 use std::time::Duration;
 use std::time::SystemTime;
@@ -23,35 +24,35 @@ use crate::tls::TlsError;
 const NAME: &str = "RaftMQ CA";
 const DAY: Duration = Duration::from_secs(86_400);
 const AUTHORITY_LASTS: Duration = DAY.saturating_mul(3650);
-/// How long a certificate is good for.
+/// The validity period of node and operator certificates.
 const CERTIFICATE_LASTS: Duration = DAY.saturating_mul(365);
-/// Clocks may differ.
+/// The time by which `not_before` is backdated to tolerate clock skew.
 const BEGAN_BEFORE: Duration = DAY;
 
-/// Makes certificates.
+/// A certificate authority that issues node and operator certificates.
 pub struct Authority(Issuer<'static, KeyPair>);
 
-/// Two PEM files.
+/// A certificate and its private key.
 pub struct Issued {
-    /// The certificate.
+    /// The PEM-encoded certificate.
     pub certificate: String,
-    /// Its private key.
+    /// The PEM-encoded private key.
     pub key: String,
 }
 
 impl Authority {
-    /// A new one.
+    /// Creates a CA with a newly generated key.
     ///
     /// # Errors
-    /// No randomness.
+    /// Returns [`TlsError::Generate`] if the system's random number generator fails.
     pub fn new() -> Result<Self, TlsError> {
         Ok(Self::with_key(KeyPair::generate()?))
     }
 
-    /// One that was made before, by the PEM file with its key.
+    /// Loads an existing CA from its PEM-encoded private key.
     ///
     /// # Errors
-    /// It is no such file.
+    /// Returns [`TlsError::Generate`] if `pem` does not contain a valid key.
     pub fn from_key(pem: &str) -> Result<Self, TlsError> {
         Ok(Self::with_key(KeyPair::from_pem(pem)?))
     }
@@ -60,16 +61,17 @@ impl Authority {
         Self(Issuer::new(own_params(), key))
     }
 
-    /// The certificate that others must know, and the key.
+    /// Returns the CA's self-signed root certificate, which all nodes and operators must trust, and
+    /// its key.
     ///
     /// # Errors
-    /// No randomness.
+    /// Returns [`TlsError::Generate`] if the system's random number generator fails.
     pub fn own(&self) -> Result<Issued, TlsError> {
         let certificate = own_params().self_signed(self.0.key())?.pem();
         Ok(Issued { certificate, key: self.0.key().serialize_pem() })
     }
 
-    /// Whether one of the certificates in this PEM file is for its key.
+    /// Returns whether any certificate in `pem` contains this CA's public key.
     pub fn is_in(&self, pem: &str) -> bool {
         let key = self.0.key().public_key_raw();
         let certificates =
@@ -79,10 +81,11 @@ impl Authority {
         })
     }
 
-    /// For a broker or name server that clients know by `names`: hosts or IP addresses.
+    /// Issues a certificate for a broker or name server. `names` are the host names and IP
+    /// addresses that clients connect to.
     ///
     /// # Errors
-    /// A name that is not valid in a certificate.
+    /// Returns [`TlsError::Generate`] if a name is not valid in a certificate.
     pub fn node(&self, names: &[String]) -> Result<Issued, TlsError> {
         let mut params = CertificateParams::new([&[NODE_NAME.to_owned()], names].concat())?;
         name(&mut params, NODE_NAME, CERTIFICATE_LASTS);
@@ -91,10 +94,11 @@ impl Authority {
         self.issue(params)
     }
 
-    /// For a person or a program that runs operators' commands.
+    /// Issues a client certificate for a person or program that runs admin commands. `operator`
+    /// becomes the common name.
     ///
     /// # Errors
-    /// No randomness.
+    /// Returns [`TlsError::Generate`] if the system's random number generator fails.
     pub fn operator(&self, operator: &str) -> Result<Issued, TlsError> {
         let mut params = CertificateParams::default();
         name(&mut params, operator, CERTIFICATE_LASTS);
@@ -111,7 +115,7 @@ impl Authority {
     }
 }
 
-/// Of the certificate of the CA itself.
+/// Returns the parameters of the CA's root certificate.
 fn own_params() -> CertificateParams {
     let mut params = CertificateParams::default();
     name(&mut params, NAME, AUTHORITY_LASTS);

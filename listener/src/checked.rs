@@ -1,20 +1,19 @@
-//! A connection between nodes whose bytes are checked.
+//! CRC-32C framing for plaintext connections between nodes.
 //!
-//! TCP lets some damage pass: its checksum has sixteen bits, and what happens in a network card or in
-//! memory before it is computed is not covered at all. Clients' messages that one node relays to
-//! another would be stored as they arrive. So the relaying node greets with [`GREETING`] and both sides
-//! then send records, each with its length and CRC-32C:
+//! TCP does not detect all corruption: its checksum has only 16 bits and does not cover errors in
+//! memory or in the network card before it is computed. A client's message that one node forwards
+//! to another would be stored with such corruption. The forwarding node therefore starts with
+//! [`GREETING`], and both sides then exchange records with this layout:
 //!
-//! | bytes | what |
+//! | bytes | content |
 //! |---|---|
 //! | 4 | length of the payload, 1 to 65,536, little endian |
-//! | 4 | CRC-32C of these four bytes and the payload, little endian |
+//! | 4 | CRC-32C of the length field and the payload, little endian |
 //! | length | payload |
 //!
-//! Invariant: a reader gets nothing of a record that is not whole and intact; damage ends the
-//! connection.
-//!
-//! Not here: encryption and authentication, which TLS gives.
+//! The reader receives a payload only after the whole record has been verified. A corrupt record
+//! fails the connection. The framing provides neither encryption nor authentication; use TLS for
+//! both.
 
 use std::io;
 use std::pin::Pin;
@@ -33,32 +32,33 @@ use tokio::net::TcpStream;
 
 use crate::connect::tcp;
 
-/// What the connecting side says first. Begins neither like HTTP/2 nor like TLS.
+/// The magic prefix that the connecting side sends. Its first byte distinguishes it from HTTP/2 and
+/// TLS.
 pub(crate) const GREETING: &[u8; 8] = b"RMQ-CRC\n";
 
 const HEADER_BYTES: usize = 8;
 const PAYLOAD_BYTES_MAX: usize = 64 << 10;
-/// Read at a time.
+/// The size of a single read from the inner stream.
 const READ_BYTES: usize = 16 << 10;
 
-/// Connects to a port of a [`crate::Listener`] at `host:port`.
+/// Opens a CRC-protected connection to the [`crate::Listener`] at `host:port`.
 ///
 /// # Errors
-/// What the system says.
+/// Returns an error if connecting or sending the magic prefix fails.
 pub(crate) async fn connect(address: String) -> io::Result<Checked<TcpStream>> {
     let mut tcp = tcp(address).await?;
     tcp.write_all(GREETING).await?;
     Ok(Checked::new(tcp))
 }
 
-/// Records over another stream.
+/// A stream adapter that frames data as checksummed records.
 pub(crate) struct Checked<T> {
     inner: T,
-    /// As it arrived: at most one record and a read.
+    /// Received bytes that are not verified yet: at most one record plus one read.
     arrived: BytesMut,
-    /// Of an intact record, what the reader has not been given.
+    /// The part of a verified payload that the reader has not received yet.
     intact: BytesMut,
-    /// Records, as far as they are not sent: at most twice the bytes of one.
+    /// Encoded records that have not been sent yet: at most twice the maximum record size.
     leaving: BytesMut,
 }
 
@@ -68,7 +68,8 @@ impl<T> Checked<T> {
         Self { inner, arrived: empty(), intact: empty(), leaving: empty() }
     }
 
-    /// Takes a record out of what arrived. `None`: it is not all there.
+    /// Removes the next record from the read buffer and returns its verified payload, or `None` if
+    /// the record is incomplete.
     fn take_record(&mut self) -> io::Result<Option<BytesMut>> {
         let Some((mut header, rest)) = self.arrived.split_at_checked(HEADER_BYTES) else {
             return Ok(None);
@@ -76,12 +77,12 @@ impl<T> Checked<T> {
         let (length, expected) = (header.get_u32_le(), header.get_u32_le());
         let bytes = length as usize;
         if !(1..=PAYLOAD_BYTES_MAX).contains(&bytes) {
-            return Err(damaged(format!("a record of {length} bytes")));
+            return Err(damaged(format!("invalid record length {length}")));
         }
         let Some(payload) = rest.get(..bytes) else { return Ok(None) };
         let actual = checksum(length, payload);
         if actual != expected {
-            return Err(damaged(format!("checksum {actual:08x} instead of {expected:08x}")));
+            return Err(damaged(format!("checksum is {actual:08x}, expected {expected:08x}")));
         }
         self.arrived.advance(HEADER_BYTES);
         Ok(Some(self.arrived.split_to(bytes)))
@@ -93,7 +94,7 @@ fn checksum(length: u32, payload: &[u8]) -> u32 {
 }
 
 fn damaged(what: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("damaged on the way between nodes: {what}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("data corrupted between nodes: {what}"))
 }
 
 impl<T: AsyncRead + Unpin> AsyncRead for Checked<T> {
@@ -127,7 +128,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for Checked<T> {
 }
 
 impl<T: AsyncWrite + Unpin> Checked<T> {
-    /// Sends the records that are on their way.
+    /// Writes all buffered records to the inner stream.
     fn poll_leave(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.leaving.is_empty() {
             let sent = ready!(Pin::new(&mut self.inner).poll_write(context, &self.leaving))?;
@@ -146,7 +147,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Checked<T> {
         context: &mut Context<'_>,
         buffer: &[u8],
     ) -> Poll<io::Result<usize>> {
-        // Records leave together with a flush, unless they are large.
+        // Records are buffered until the next flush, or until the buffer is full.
         if self.leaving.len() >= PAYLOAD_BYTES_MAX {
             ready!(self.poll_leave(context))?;
         }
@@ -178,7 +179,7 @@ mod tests {
 
     use super::*;
 
-    /// What is sent as `bytes`, in writes of `each`.
+    /// Returns the records that result from writing `bytes` in chunks of `each` bytes.
     async fn sent(bytes: &[u8], each: usize) -> Vec<u8> {
         let (near, mut far) = duplex(1 << 20);
         let mut stream = Checked::new(near);
@@ -192,12 +193,12 @@ mod tests {
     }
 
     async fn received(records: &[u8]) -> io::Result<Vec<u8>> {
-        // A pipe of seven bytes: records come in pieces.
+        // The 7-byte pipe splits every record across several reads.
         let (near, far) = duplex(7);
         let records = records.to_vec();
         let sender = tokio::spawn(async move {
             let mut near = near;
-            // The reader may have given up.
+            // The write fails if the reader has already rejected a record.
             let _sent = near.write_all(&records).await;
         });
         let mut bytes = Vec::new();

@@ -1,7 +1,8 @@
-//! Connections to our own servers: with TLS as soon as this process has the certificate of a CA.
+//! Outbound connections to RaftMQ servers, which use TLS once this process has loaded a CA
+//! certificate.
 //!
-//! While servers are given certificates one after the other ([`crate::Plaintext::Everybody`]), those that do not speak TLS yet
-//! are connected to without.
+//! During a rolling migration to TLS ([`crate::Plaintext::Everybody`]), a connection falls back to
+//! plaintext if TLS fails.
 
 use std::future::Future;
 use std::io;
@@ -30,10 +31,11 @@ use tracing::debug;
 use crate::checked;
 use crate::tls::NODE_NAME;
 
-/// Wait before the next address of a host is tried as well. Shorter than the time-outs of our callers.
+/// The delay before the next address of a host is tried in parallel. It is shorter than the
+/// callers' timeouts.
 const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
 
-/// How this process connects. `None`: without TLS.
+/// The TLS configuration for this process's outbound connections, or `None` for plaintext.
 static TLS: RwLock<Option<Tls>> = RwLock::new(None);
 
 #[derive(Clone)]
@@ -42,24 +44,26 @@ struct Tls {
     or_plaintext: bool,
 }
 
-/// What carries the bytes.
+/// A bidirectional byte stream that can be used as a trait object.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// Whether nobody but this machine reaches `host:port`.
+/// Returns whether the host in `host:port` is `localhost` or a loopback IP address.
 pub fn is_loopback(address: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
     host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback())
 }
 
-/// From now on connections are made with TLS, or without where that fails and `or_plaintext` is set.
+/// Enables TLS for all new outbound connections. If `or_plaintext` is set, they fall back to
+/// plaintext when TLS fails.
 pub(crate) fn use_tls(config: Arc<ClientConfig>, or_plaintext: bool) {
     *TLS.write() = Some(Tls { config, or_plaintext });
 }
 
-/// A channel that connects when it is first used, resolving the name again each time.
+/// Returns a gRPC channel that connects on first use and resolves the host name again on every
+/// reconnect.
 pub fn channel(endpoint: &Endpoint) -> Channel {
     match TLS.read().is_some() {
         true => connecting(endpoint, tcp),
@@ -67,20 +71,21 @@ pub fn channel(endpoint: &Endpoint) -> Channel {
     }
 }
 
-/// The same for what clients send, which is checked on its way without TLS, too.
+/// Returns a lazily connected gRPC channel for forwarding client requests. Without TLS, it protects
+/// the data with CRC-32C checksums.
 pub fn checked_channel(endpoint: &Endpoint) -> Channel {
     connecting(endpoint, checked::connect)
 }
 
-/// A connection to `host:port` for another protocol than gRPC.
+/// Opens a connection to `host:port` for a protocol other than gRPC.
 ///
 /// # Errors
-/// Nobody listens there, or it has no certificate of the CA.
+/// Returns an error if the server is unreachable or its certificate was not issued by the CA.
 pub async fn stream(address: String) -> io::Result<impl AsyncRead + AsyncWrite + Send + Unpin> {
     connect(address, tcp).await
 }
 
-/// Without TLS, connections are made by `plaintext`.
+/// Returns a lazily connected channel that calls `plaintext` to connect when TLS is not used.
 fn connecting<S, F>(endpoint: &Endpoint, plaintext: fn(String) -> F) -> Channel
 where
     S: Stream + 'static,
@@ -104,7 +109,7 @@ where
     Ok(stream)
 }
 
-/// `None`: this connection is to be made without TLS.
+/// Connects with TLS. Returns `None` if the caller should connect in plaintext instead.
 async fn encrypted(address: &str) -> Option<io::Result<TlsStream<TcpStream>>> {
     let Tls { config, or_plaintext } = TLS.read().clone()?;
     let connected = async {
@@ -114,22 +119,22 @@ async fn encrypted(address: &str) -> Option<io::Result<TlsStream<TcpStream>>> {
     };
     match connected.await {
         Err(error) if or_plaintext => {
-            debug!(address, %error, "connecting without TLS");
+            debug!(address, %error, "TLS connection failed; falling back to plaintext");
             None
         }
         connected => Some(connected),
     }
 }
 
-/// Connects to `host:port`.
+/// Opens a TCP connection to `host:port` with `TCP_NODELAY` set.
 pub(crate) async fn tcp(address: String) -> io::Result<TcpStream> {
     let tcp = first_of(lookup_host(address).await?).await?;
     tcp.set_nodelay(true)?;
     Ok(tcp)
 }
 
-/// Connects to the first of a host's `addresses` that accepts. While one does not answer, such as IPv6 behind a firewall, the
-/// next is tried as well.
+/// Connects to the first of `addresses` that accepts. If an attempt stalls, for example on IPv6
+/// behind a firewall, the next address is tried in parallel, as in Happy Eyeballs (RFC 8305).
 async fn first_of(mut addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
     let (mut attempts, mut failure) = (JoinSet::new(), io::ErrorKind::AddrNotAvailable.into());
     loop {
@@ -159,7 +164,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_address_that_does_not_answer_does_not_hide_the_next() {
-        // A port whose queue is full says nothing.
+        // A port with a full listen backlog does not respond to connection attempts.
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let full = socket.listen(0).unwrap();

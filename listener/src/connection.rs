@@ -1,7 +1,7 @@
-//! A connection that has said what it wants.
+//! An accepted connection whose protocol has been detected.
 //!
-//! Invariant: a reader sees every byte the client sent, the preface included, although the
-//! handshake has read it before.
+//! The reader receives every byte that the client sent, including the bytes that protocol detection
+//! already consumed, such as the HTTP/2 preface.
 
 use std::io;
 use std::io::IoSlice;
@@ -27,14 +27,14 @@ use crate::places::Caller;
 use crate::places::ConnectionSlot;
 use crate::tls;
 
-/// What every HTTP/2 client sends first (RFC 9113, section 3.4).
+/// The HTTP/2 client connection preface (RFC 9113, section 3.4).
 pub(crate) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// One client, over plaintext or TLS. Closing it makes room for another one.
+/// An accepted plaintext or TLS connection. Dropping it releases its connection slot.
 pub struct Connection {
-    // Closed before the place is free.
+    // Declared first, so that the socket is closed before the slot is released.
     transport: Transport,
-    /// What was read of it, and the reader has not been given.
+    /// Bytes that protocol detection consumed and that the reader has not received yet.
     read: Bytes,
     local_address: SocketAddr,
     /// Whether [`Self::reset_unless_shut_down`] is in effect.
@@ -43,17 +43,17 @@ pub struct Connection {
     _open: OpenGuard,
 }
 
-/// What carries the bytes.
+/// The underlying byte stream of a connection.
 pub(crate) enum Transport {
     Plain(TcpStream),
-    /// Of another node, which relays.
+    /// A CRC-protected connection from a node that forwards client requests.
     Checked(Box<Checked<TcpStream>>),
-    /// Boxed: rustls keeps more than a kilobyte of state inline.
+    /// A TLS connection, boxed because rustls stores more than a kilobyte of state inline.
     Tls(Box<TlsStream<TcpStream>>),
 }
 
 impl Transport {
-    /// As in the metrics.
+    /// Returns the value of the `transport` metric label.
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Transport::Plain(_) => "plaintext",
@@ -62,7 +62,7 @@ impl Transport {
         }
     }
 
-    /// The socket, unless it leads to another node.
+    /// Returns the TCP socket, or `None` for a CRC-protected connection from another node.
     fn of_client(&self) -> Option<&TcpStream> {
         match self {
             Transport::Plain(stream) => Some(stream),
@@ -96,17 +96,18 @@ impl Connection {
         Self { transport, read, local_address, resets: false, place, _open: open }
     }
 
-    /// This side.
+    /// Returns the local address of the connection.
     pub fn local_address(&self) -> SocketAddr {
         self.local_address
     }
 
-    /// The other side.
+    /// Returns the remote address and identity of the connection.
     pub fn caller(&self) -> &Caller {
         self.place.caller()
     }
 
-    /// From now on the connection ends with a reset when it is dropped or this process dies, unless it was shut down.
+    /// Sets `SO_LINGER` to zero, so that the client receives a TCP reset if the connection is
+    /// dropped or the process dies before a shutdown.
     pub fn reset_unless_shut_down(&mut self) {
         self.resets = self.transport.of_client().is_some_and(|tcp| tcp.set_zero_linger().is_ok());
     }
@@ -169,10 +170,10 @@ impl AsyncWrite for Connection {
         self.transport.stream().poll_flush(cx)
     }
 
-    #[allow(deprecated, reason = "only a time to linger blocks the thread, and this sets none")]
+    #[allow(deprecated, reason = "only a linger timeout blocks the thread, and this clears it")]
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let Some(tcp) = self.transport.of_client().filter(|_| self.resets) {
-            // A reset would discard what is not sent yet.
+            // A reset would discard unsent data.
             tcp.set_linger(None)?;
         }
         self.transport.stream().poll_shutdown(cx)

@@ -1,6 +1,6 @@
-//! Finds out what a fresh TCP connection speaks, and brings it to its first request.
+//! Protocol detection and the TLS handshake for newly accepted TCP connections.
 //!
-//! Not here: limits in number and time (`accept` sets them around this).
+//! The `accept` module applies the connection limit and the handshake timeout.
 
 use std::io;
 
@@ -18,42 +18,43 @@ use crate::tls;
 use crate::tls::Certificates;
 use crate::tls::Role;
 
-/// Content type of the TLS record that opens a handshake (RFC 8446, section 5.1).
+/// The content type of a TLS handshake record (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// What a port serves, and what a connection speaks.
+/// The application protocol of a port or a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Protocol {
-    /// gRPC.
+    /// HTTP/2, for gRPC.
     Http2,
-    /// Browsers, metrics and probes.
+    /// HTTP/1, for browsers, metrics and health probes.
     Http1,
-    /// Classic clients, who may also come to the ports of gRPC.
+    /// RocketMQ's remoting protocol, which gRPC ports may also accept.
     Remoting,
 }
 
-/// A connection that has said what it speaks.
+/// A connection whose transport, protocol and role have been determined.
 pub(crate) struct Opened {
     pub(crate) transport: Transport,
     pub(crate) protocol: Protocol,
     pub(crate) role: Role,
-    /// Bytes that were read of it.
+    /// The bytes that protocol detection consumed.
     pub(crate) read: Bytes,
 }
 
-/// Why a connection came to nothing.
+/// The reason why a handshake failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HandshakeError {
-    /// Closed before it said anything: a port probe, not worth a line in the log.
-    #[error("closed before it sent anything")]
+    /// The client disconnected without sending data. This is typical of port probes and is not
+    /// logged.
+    #[error("the connection was closed before any data was received")]
     Silent,
-    #[error("neither HTTP/2 nor the remoting protocol")]
+    #[error("unknown protocol: expected HTTP/2 or the remoting protocol")]
     Unknown,
-    #[error("the client wants TLS, which is off on this port")]
+    #[error("the client requested TLS, which is disabled on this port")]
     TlsOff,
-    #[error("the client does not speak TLS, which this port demands")]
+    #[error("the client connected without TLS, which this port requires")]
     Plaintext,
-    #[error("the certificate is not that of a broker or name server")]
+    #[error("the certificate does not belong to a broker or name server")]
     NotANode,
     #[error("TLS handshake failed: {0}")]
     Tls(#[source] io::Error),
@@ -62,17 +63,19 @@ pub(crate) enum HandshakeError {
 }
 
 impl HandshakeError {
-    /// Whether the cause may be a mistake in the setup of TLS or certificates.
+    /// Returns whether the error may be caused by misconfigured TLS or certificates.
     pub(crate) fn is_about_tls(&self) -> bool {
         matches!(self, Self::TlsOff | Self::Plaintext | Self::NotANode | Self::Tls(_))
     }
 }
 
-/// Reads as far as it takes to know what is spoken, through TLS when the client chose it; nothing of HTTP/1. On a port that is
-/// for a `role`, nobody else gets so far.
+/// Performs the TLS handshake if the client starts one, and reads just enough to detect the
+/// protocol. On an HTTP/1 port, no application data is read. On other ports, connections with a
+/// role lower than `role` are rejected.
 ///
 /// # Cancel safety
-/// Not cancel safe: bytes may have been read. Dropping the future closes the connection.
+/// This function is not cancel safe, because it consumes bytes. Dropping the future closes the
+/// connection.
 pub(crate) async fn handshake(
     tcp: TcpStream,
     protocol: Protocol,
@@ -121,7 +124,7 @@ pub(crate) async fn handshake(
     Ok(opened(Transport::Plain(tcp), heard, own_role))
 }
 
-/// Another node, which relays.
+/// Reads the magic prefix that a forwarding node sends, and wraps the socket in CRC framing.
 async fn greeted(mut tcp: TcpStream) -> Result<Checked<TcpStream>, HandshakeError> {
     let mut greeting = [0; GREETING.len()];
     tcp.read_exact(&mut greeting).await.map_err(HandshakeError::Io)?;
@@ -131,7 +134,7 @@ async fn greeted(mut tcp: TcpStream) -> Result<Checked<TcpStream>, HandshakeErro
     }
 }
 
-/// Finds out what is spoken; returns what was read.
+/// Detects HTTP/2 or the remoting protocol, and returns it with the bytes that were consumed.
 async fn listen(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<(Protocol, Bytes), HandshakeError> {
@@ -139,11 +142,13 @@ async fn listen(
     let mut len = 0;
     while len < received.len() {
         let read = stream.read(&mut received[len..]).await.map_err(HandshakeError::Io)?;
-        // The length of a frame of less than 16 MiB.
+        // A remoting frame starts with its big-endian length, whose first byte is zero below 16
+        // MiB.
         if read > 0 && received[0] == 0 {
             return Ok((Protocol::Remoting, Bytes::copy_from_slice(&received[..len + read])));
         }
-        // Judged as it arrives: a wrong protocol is told at its first bytes, not after a time-out.
+        // Compare incrementally, so that an unknown protocol is rejected at once instead of timing
+        // out.
         if read == 0 || received[len..len + read] != PREFACE[len..len + read] {
             return Err(HandshakeError::Unknown);
         }

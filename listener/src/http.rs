@@ -1,4 +1,4 @@
-//! A port for browsers, metrics and probes: HTTP/1, with TLS or without.
+//! The HTTP/1 server for browsers, metrics and health probes, with or without TLS.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -19,10 +19,10 @@ use crate::accept::Listener;
 use crate::connection::Connection;
 use crate::handshake::Protocol;
 
-/// Serves `router` until `stop` is cancelled, and returns when what was under way is answered. Each request has the
-/// [`crate::Caller`] among its extensions.
+/// Serves `router` until `stop` is cancelled, and then waits for in-flight requests to complete.
+/// Each request has a [`crate::Caller`] extension.
 ///
-/// A connection on which nothing is asked for as long as [`crate::Limits::silence_max`] is closed.
+/// A connection that sends no request for [`crate::Limits::silence_max`] is closed.
 pub async fn serve_http(listener: Listener, router: Router, stop: CancellationToken) {
     let silence_max = listener.silence_max();
     let mut incoming = listener.accept(Protocol::Http1);
@@ -48,11 +48,11 @@ async fn answer(
     });
     let answered = http1::Builder::new()
         .timer(TokioTimer::new())
-        // Also runs between two requests.
+        // The timeout also applies between two requests.
         .header_read_timeout(silence_max)
         .serve_connection(TokioIo::new(connection), TowerToHyperService::new(service));
     let mut answered = pin!(answered);
-    // Errors are the client's: it went away, or was silent for too long.
+    // Errors are ignored, because they mean that the client disconnected or timed out.
     tokio::select! {
         _ = answered.as_mut() => return,
         () = stop.cancelled() => answered.as_mut().graceful_shutdown(),

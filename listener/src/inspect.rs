@@ -1,6 +1,7 @@
-//! Reads the certificate that a server shows, without trusting it.
+//! Reads a server's certificate without verifying it.
 //!
-//! Invariant: a connection that is made here carries nothing but the handshake, and never leaves this file.
+//! The unverified connection is used only for the TLS handshake and is never returned to the
+//! caller.
 
 use std::io;
 use std::sync::Arc;
@@ -21,11 +22,13 @@ use crate::connect::tcp;
 use crate::tls::provider;
 use crate::tls::read_expiry;
 
-/// When the first certificate of the chain at `host:port` ends, in milliseconds since 1970. Needs no CA, and reads expired
-/// ones, too. The caller sets the time limit.
+/// Returns the earliest expiry in the certificate chain of the server at `host:port`, as Unix time
+/// in milliseconds. Requires no CA and also reads expired certificates. The caller must apply a
+/// timeout.
 ///
 /// # Errors
-/// Nobody speaks TLS there.
+/// Returns an error if the connection or the TLS handshake fails, or if no certificate can be
+/// parsed.
 pub async fn certificate_end_at(address: &str) -> io::Result<u64> {
     let config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
@@ -33,7 +36,7 @@ pub async fn certificate_end_at(address: &str) -> io::Result<u64> {
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(AcceptAny))
         .with_no_client_auth();
-    // A load balancer may choose the certificate by this name.
+    // A load balancer may select the certificate by this name (SNI).
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let host = host.trim_matches(['[', ']']).to_owned();
     let name = ServerName::try_from(host).map_err(io::Error::other)?;
@@ -41,7 +44,7 @@ pub async fn certificate_end_at(address: &str) -> io::Result<u64> {
     let stream = TlsConnector::from(Arc::new(config)).connect(name, connection).await?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let ends = chain.iter().filter_map(|it| yasna::parse_der(it, read_expiry).ok()).min();
-    let ends = ends.ok_or_else(|| io::Error::other("the certificate cannot be read"))?;
+    let ends = ends.ok_or_else(|| io::Error::other("failed to parse the server's certificate"))?;
     Ok(u64::try_from(ends).unwrap_or(0) * 1000)
 }
 

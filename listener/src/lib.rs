@@ -1,23 +1,31 @@
-//! One accept loop, with limits, for every port of every server.
+//! The network transport of RaftMQ's servers: accept loop, connection limits, TLS and outbound
+//! connections.
 //!
-//! On a port for gRPC, plaintext and TLS are taken alike. Official RocketMQ clients disagree about TLS:
-//! Java and Go use it unless told otherwise, Node and Rust do not. So the server looks at the first byte
-//! a client sends (22 opens a TLS handshake) and treats the connection accordingly. A node that relays
-//! greets as `checked` says.
+//! A gRPC port accepts both plaintext and TLS, because the official RocketMQ clients have different
+//! defaults: Java and Go use TLS, Node and Rust do not. The server detects the protocol from the
+//! first byte of a connection (22 starts a TLS handshake). A node that forwards client requests
+//! without TLS starts with a magic prefix and then sends CRC-protected records; see
+//! [`checked_channel`].
 //!
 //! ```text
-//! bind -> accept loop -> one task a connection: TLS? HTTP/2 preface? -> Incoming -> tonic
-//!           |                  at most `silence_max`                   -> serve_http
-//!           at most `connections_max`; the oldest that nobody keeps makes room
+//! bind -> accept loop -> handshake task per connection -> Incoming -> tonic, remoting or HTTP/1
+//!              |                      |
+//!       connection limit      handshake timeout
 //! ```
 //!
-//! Invariants: what comes out of [`Incoming`] has sent the HTTP/2 preface; a silent, slow or wrong
-//! client never delays the accepting of others; every limit that is hit shows in a metric.
+//! [`Listener`] binds a port and applies its [`Limits`]. [`Requests`] bounds the memory of
+//! in-flight requests. If a CA is configured, the servers and operators of a cluster authenticate
+//! each other with mutual TLS, and a port can require a minimum [`Role`]. [`channel`] opens the
+//! corresponding outbound connections.
 //!
-//! With the certificate of a CA, servers and operators of one cluster know each other ([`Role`]), and ports may be for them
-//! alone. [`channel`] is how they connect.
+//! # Invariants
 //!
-//! Not here: HTTP/2 itself and its keep-alive (tonic's), the PROXY protocol.
+//! - Every connection that [`Incoming`] yields has completed protocol detection; a gRPC connection
+//!   has sent the HTTP/2 preface.
+//! - An idle, slow or malformed client never delays accepting other clients.
+//! - Every connection that the accept loop rejects or evicts is counted in a metric.
+//!
+//! HTTP/2 itself and its keep-alive are left to tonic. The PROXY protocol is not supported.
 
 mod accept;
 mod authority;

@@ -1,20 +1,23 @@
-//! How many connections a port takes.
+//! Connection limits of a server's ports.
 //!
-//! Each connection costs a file descriptor, and a node that has none left cannot open the next file of its
-//! log. So the ports of a server share what its files do not need.
+//! Each connection uses a file descriptor, and a node that runs out of descriptors cannot open the
+//! next log segment. The ports therefore share only the descriptors that are not reserved for
+//! files.
 
 use std::time::Duration;
 
-/// What strangers may ask of a port.
+/// The limits that a port applies to connections, including unauthenticated ones.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Connections open at once. Each costs a file descriptor and some 50 KiB of buffers. When all
-    /// places are taken, the oldest connection makes room for which [`crate::Caller::keep`] was not
-    /// called, or the oldest without a call under way; if neither exists, newcomers are refused.
+    /// The maximum number of open connections. Each uses a file descriptor and about 50 KiB of
+    /// buffers. At the limit, a new connection evicts the oldest connection that was not marked
+    /// with [`crate::Caller::keep`], or else the oldest without an in-flight request. If neither
+    /// exists, the new connection is rejected.
     pub connections_max: usize,
-    /// How long a client may take to say what it wants. One across the world needs less than a second.
+    /// The time a client has to complete the handshake and identify its protocol. Even an
+    /// intercontinental client needs less than a second.
     pub silence_max: Duration,
-    /// Longest pause after a failure to accept.
+    /// The maximum backoff after `accept` fails.
     pub accept_pause_max: Duration,
 }
 
@@ -29,33 +32,34 @@ impl Default for Limits {
 }
 
 const CLIENTS_MAX: usize = 10_000;
-/// Other nodes relay for their clients.
+/// The minimum for the client ports, which also receive the requests that other nodes forward.
 const CLIENTS_MIN: usize = 16;
-/// Of the ports that few use.
+/// The maximum for each of the peer, admin and HTTP ports.
 const OTHERS_MAX: usize = 1_000;
-/// Prometheus, the probes, and a look by hand.
+/// The minimum for the admin and HTTP ports: enough for Prometheus, the health probes and a manual
+/// request.
 const OTHERS_MIN: usize = 4;
 /// Raft needs up to four connections from each other node.
 const PEERS_MIN: usize = 16;
-/// Segments of the log (64), connections to other servers, and what every process has open. Tables have an
-/// eighth of all descriptors besides.
+/// The descriptors reserved for log segments (64), outbound connections and the files that every
+/// process has open. The state store gets another eighth of all descriptors.
 const KEPT_FREE: usize = 128;
 
-/// Connections that the ports of one server may hold.
+/// The maximum number of connections for each port of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shares {
-    /// All ports of clients together.
+    /// The limit that all client ports share.
     pub clients: usize,
-    /// The port of the other nodes.
+    /// The limit of the peer port, to which the other nodes connect.
     pub peers: usize,
-    /// The port of operators.
+    /// The limit of the admin port.
     pub operators: usize,
-    /// The port of metrics and probes.
+    /// The limit of the HTTP port for metrics and health probes.
     pub http: usize,
 }
 
 impl Shares {
-    /// For a server that may have `descriptors` files and connections open.
+    /// Computes the limits for a process that may open `descriptors` file descriptors.
     pub fn of(descriptors: usize) -> Self {
         let peers = (descriptors / 16).clamp(PEERS_MIN, OTHERS_MAX);
         let others = (descriptors / 32).clamp(OTHERS_MIN, OTHERS_MAX);

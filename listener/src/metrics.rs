@@ -1,25 +1,26 @@
-//! What the port tells about itself. Every limit that is hit shows here.
+//! Connection metrics of a port, and rate limiting for the log lines about rejected connections.
 
 use std::time::Duration;
 use std::time::Instant;
 
 use parking_lot::Mutex;
 
-/// See [`RefusalLog`].
+/// The minimum interval between two log lines that a [`RefusalLog`] allows.
 const LOGGED_EVERY: Duration = Duration::from_secs(60);
 
 const CONNECTIONS: &str = "raftmq_connections";
 const REFUSED: &str = "raftmq_connections_refused_total";
 const ACCEPT_ERRORS: &str = "raftmq_accept_errors_total";
 
-/// Why the port closed a connection.
+/// The reason why a port closed a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
-    /// `connections_max` were open: this one was refused, or an older one closed for it.
+    /// The port reached `connections_max`, so the new connection was rejected or an older one was
+    /// evicted.
     TooManyConnections,
-    /// Neither TLS nor the HTTP/2 preface, or a failed TLS handshake.
+    /// The protocol is unknown or not allowed on this port, or the TLS handshake failed.
     Malformed,
-    /// Nothing complete within `silence_max`.
+    /// The handshake did not complete within the handshake timeout.
     Timeout,
 }
 
@@ -33,12 +34,13 @@ impl Refusal {
     }
 }
 
-/// Limits how often the log names somebody who was refused for TLS or a certificate. All are counted.
+/// A rate limiter for log lines about connections rejected because of TLS or a certificate. It does
+/// not affect metrics, which count every rejection.
 #[derive(Default)]
 pub struct RefusalLog(Mutex<Option<Instant>>);
 
 impl RefusalLog {
-    /// Whether to log this refusal: the first one, and then one a minute.
+    /// Returns whether to log this rejection: the first is logged, and then at most one per minute.
     pub fn is_due(&self) -> bool {
         let mut logged = self.0.lock();
         let is_due = logged.is_none_or(|at| at.elapsed() >= LOGGED_EVERY);
@@ -57,14 +59,14 @@ pub(crate) struct PortMetrics {
 
 impl PortMetrics {
     pub(crate) fn new(port: &'static str) -> Self {
-        metrics::describe_gauge!(CONNECTIONS, "Connections that are open, by port and transport.");
+        metrics::describe_gauge!(CONNECTIONS, "Open connections, by port and transport.");
         metrics::describe_counter!(
             REFUSED,
-            "Connections closed for a limit, or for what they said."
+            "Connections rejected or evicted because of a limit, a timeout or a failed handshake."
         );
         metrics::describe_counter!(
             ACCEPT_ERRORS,
-            "Failures to accept, such as no file descriptor left."
+            "Failures to accept a connection, for example because no file descriptor is left."
         );
         Self { port, refusal_log: RefusalLog::default() }
     }
@@ -77,7 +79,7 @@ impl PortMetrics {
         metrics::counter!(ACCEPT_ERRORS, "port" => self.port).increment(1);
     }
 
-    /// Counts a connection until the returned value is dropped.
+    /// Counts a connection as open until the returned guard is dropped.
     pub(crate) fn open(&self, transport: &'static str) -> OpenGuard {
         let gauge = metrics::gauge!(CONNECTIONS, "port" => self.port, "transport" => transport);
         gauge.increment(1.0);
@@ -85,7 +87,7 @@ impl PortMetrics {
     }
 }
 
-/// One open connection in the gauge.
+/// Decrements the gauge of open connections on drop.
 pub(crate) struct OpenGuard(metrics::Gauge);
 
 impl Drop for OpenGuard {

@@ -1,9 +1,13 @@
-//! The places of a port, or of several: how many connections it holds, and which one goes when another needs its place.
+//! Connection slots: the connection limit of one or more ports, and the eviction policy at that
+//! limit.
 //!
-//! Nobody can tell a client from a stranger before it has said something. If a full port refused
-//! newcomers, strangers who say nothing would keep everybody out. So the server keeps the connections
-//! of those whom it is there for, and the oldest of the others makes room. When all were kept, the oldest makes room on
-//! which no call is under way: some programs open one connection after the other, and every client keeps a stream open.
+//! A server cannot recognize a legitimate client before its first request. If a full port rejected
+//! new connections, idle connections could lock out every client. The server therefore marks the
+//! connections of legitimate clients as protected, and a new connection evicts the oldest
+//! unprotected connection.
+//!
+//! If all connections are protected, the oldest one without an in-flight request is evicted. Some
+//! applications leak connections, whereas an active gRPC client always keeps a stream open.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -29,27 +33,28 @@ use tokio::sync::oneshot;
 use crate::requests::ARRIVAL_MAX;
 use crate::tls::Role;
 
-/// Calls that a client may take back, not counting as many as it lets the server answer. With more, it costs others their
-/// time for nothing, and loses its connection.
+/// The maximum number of cancelled requests on a connection, less one for each request that
+/// completes afterwards. A client that exceeds it wastes server time and is disconnected.
 const TAKEN_BACK_MAX: usize = 4096;
 
-/// The slots of one port, or of several that share them.
+/// The pool of connection slots of one port, or of several ports that share a limit.
 pub(crate) struct ConnectionSlots {
     free: Arc<Semaphore>,
     next_id: AtomicU64,
     open: Mutex<Open>,
 }
 
-/// All connections, oldest first. Dropping a sender closes its connection.
+/// All open connections, keyed by ID and thus oldest first. Dropping a sender closes its
+/// connection.
 #[derive(Default)]
 struct Open {
-    /// Those that were not kept.
+    /// Connections that are not marked as protected, and are evicted first.
     strangers: BTreeMap<u64, oneshot::Sender<()>>,
     kept: BTreeMap<u64, (Arc<State>, oneshot::Sender<()>)>,
 }
 
 impl Open {
-    /// Takes out the connection that has to make room, if there is one.
+    /// Removes the next connection to evict, if any, and returns the sender that closes it.
     fn replaced(&mut self) -> Option<oneshot::Sender<()>> {
         if let Some((_, oldest)) = self.strangers.pop_first() {
             return Some(oldest);
@@ -60,59 +65,65 @@ impl Open {
     }
 }
 
-/// A taken slot. Dropping it makes room.
+/// An occupied connection slot, which is released on drop.
 pub(crate) struct ConnectionSlot {
     caller: Caller,
-    /// `None`: it had to make room.
+    /// Resolves when the connection is evicted. `None` after the eviction has been observed.
     replaced: Option<oneshot::Receiver<()>>,
     _permit: OwnedSemaphorePermit,
 }
 
-/// Who sent a request: an extension of each.
+/// The remote address and identity of a connection, attached to each of its requests as an
+/// extension.
 #[derive(Clone)]
 pub struct Caller {
-    /// The other side of the connection, or the client for which a name server relays the call.
+    /// The remote address of the connection, or the original client's address if a name server
+    /// forwarded the request.
     pub address: SocketAddr,
-    /// By its certificate.
+    /// The role that the remote side was granted, based on its certificate.
     pub role: Role,
-    /// Whether the connection has TLS.
+    /// Whether the connection uses TLS.
     pub is_encrypted: bool,
-    /// Whether it showed the certificate of a node. `role` does not tell: it trusts everybody where nobody needs one.
+    /// Whether the remote side presented a node certificate. `role` is not sufficient, because it
+    /// is `Node` for every connection when certificates are optional.
     has_node_certificate: bool,
     id: u64,
     state: Arc<State>,
     places: Arc<ConnectionSlots>,
 }
 
-/// What all requests of a connection know of it.
+/// The state that all requests of a connection share.
 #[derive(Default)]
 struct State {
     is_kept: AtomicBool,
-    /// Calls that were begun, and those of them that ended.
+    /// The number of requests started. The difference from `ended` is the number in flight.
     begun: AtomicUsize,
     ended: AtomicUsize,
-    /// See [`TAKEN_BACK_MAX`].
+    /// The number of cancelled requests, which is limited by [`TAKEN_BACK_MAX`].
     taken_back: AtomicUsize,
-    /// When each part of an answer was ready that the client has not taken yet, oldest first.
+    /// The time at which each response chunk that the client has not yet read became ready, oldest
+    /// first.
     unread: Mutex<BTreeMap<u64, Instant>>,
 }
 
 impl State {
-    /// Whether no call is under way. Never where calls are not counted.
+    /// Returns whether no request is in flight. Always returns `false` on ports that do not track
+    /// requests.
     fn is_unused(&self) -> bool {
         let ended = self.ended.load(Ordering::Relaxed);
         ended > 0 && ended == self.begun.load(Ordering::Relaxed)
     }
 }
 
-/// A part of an answer, until the client takes it.
+/// A response chunk that is tracked in `unread` until it has been sent or discarded.
 struct Unread {
     data: Bytes,
     state: Arc<State>,
     number: u64,
 }
 
-/// A call that was begun. If it is dropped before it is answered, its client took it back.
+/// A guard for an in-flight request. Dropping it before the response is complete counts as a
+/// cancellation by the client.
 pub struct BegunCall {
     state: Arc<State>,
     is_answered: bool,
@@ -127,16 +138,18 @@ impl ConnectionSlots {
         })
     }
 
-    /// A free place, if there is one.
+    /// Acquires a free slot, or returns `None` if all slots are occupied.
     pub(crate) fn take(self: &Arc<Self>, address: SocketAddr) -> Option<ConnectionSlot> {
         Some(self.place(address, self.free.clone().try_acquire_owned().ok()?))
     }
 
-    /// The place of a connection that has to make room, if there is one.
+    /// Evicts a connection and acquires its slot, or returns `None` if no connection can be
+    /// evicted.
     pub(crate) async fn take_over(self: &Arc<Self>, address: SocketAddr) -> Option<ConnectionSlot> {
         let oldest = self.open.lock().replaced()?;
-        // Its task notices at once and gives the place back. Who waits for it before that gets it: a port that shares
-        // the places would take it otherwise.
+        // The evicted connection's task wakes up and releases its permit immediately. Join the
+        // semaphore's queue before triggering the eviction, or another port that shares these slots
+        // could take the permit.
         let permit = self.free.clone().acquire_owned();
         let (permit, ()) = tokio::join!(permit, async { drop(oldest) });
         Some(self.place(address, permit.ok()?))
@@ -168,36 +181,37 @@ impl ConnectionSlot {
         &self.caller
     }
 
-    /// `certified` is the role that its certificate proves. `None`: it has no TLS.
+    /// Records the result of the handshake. `certified` is the role that the certificate proves, or
+    /// `None` if the connection does not use TLS.
     pub(crate) fn note_handshake(&mut self, role: Role, certified: Option<Role>) {
         self.caller.role = role;
         self.caller.is_encrypted = certified.is_some();
         self.caller.has_node_certificate = certified == Some(Role::Node);
     }
 
-    /// An error when this connection has to make room, for which the task is woken, has taken back too many calls, or does
-    /// not read its answers.
+    /// Returns an error if the connection must be closed: it was evicted, cancelled too many
+    /// requests, or does not read its responses. Registers the task to be woken on eviction.
     pub(crate) fn check(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         let State { taken_back, unread, .. } = &*self.caller.state;
         if taken_back.load(Ordering::Relaxed) > TAKEN_BACK_MAX {
             return Err(io::Error::new(
                 io::ErrorKind::ConnectionAborted,
-                "took back too many calls",
+                "the client cancelled too many requests",
             ));
         }
         let oldest = unread.lock().first_key_value().map(|(_, ready)| *ready);
         if oldest.is_some_and(|ready| ready.elapsed() > ARRIVAL_MAX) {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "does not read its answers"));
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "the client stopped reading"));
         }
         let replaced = self.replaced.as_mut();
         if replaced.is_some_and(|replaced| Pin::new(replaced).poll(context).is_pending()) {
             return Ok(());
         }
         self.replaced = None;
-        Err(io::Error::new(io::ErrorKind::ConnectionAborted, "made room for a newer one"))
+        Err(io::Error::new(io::ErrorKind::ConnectionAborted, "evicted by a newer connection"))
     }
 
-    /// Resolves when this connection has to make room.
+    /// Resolves when the connection is evicted or must be closed for another reason.
     pub(crate) async fn replaced(&mut self) {
         poll_fn(|context| match self.check(context) {
             Ok(()) => Poll::Pending,
@@ -217,11 +231,12 @@ impl Drop for ConnectionSlot {
 }
 
 impl Caller {
-    /// The header in which a name server passes on the address of its client, `host:port`. It does not begin with `x-mq-`:
-    /// name servers pass those on as clients send them.
+    /// The header in which a name server forwards its client's address as `host:port`. It must not
+    /// start with `x-mq-`, because name servers forward such headers from clients unchanged.
     pub const ADDRESS_HEADER: &'static str = "x-raftmq-client-address";
 
-    /// Makes the client of a relayed `request` its caller. Ignores the claim unless it comes with the certificate of a node.
+    /// Replaces the remote address of a forwarded `request` with the original client's address.
+    /// Ignores the header unless the connection presented a node certificate.
     pub(crate) fn use_relayed_address<T>(request: &mut hyper::Request<T>) {
         let claimed = request.headers().get(Self::ADDRESS_HEADER);
         if let Some(address) = claimed.and_then(|it| it.to_str().ok()?.parse::<SocketAddr>().ok())
@@ -232,27 +247,28 @@ impl Caller {
         }
     }
 
-    /// Keeps the connection on which `request` arrived: it makes room for nobody while a call is under way.
+    /// Marks the connection on which `request` arrived as protected, so that it is not evicted
+    /// while a request is in flight.
     pub fn keep<T>(request: &tonic::Request<T>) {
         if let Some(caller) = request.extensions().get::<Self>() {
             caller.keep_connection();
         }
     }
 
-    /// Keeps the connection of this caller.
+    /// Marks this connection as protected, so that it is not evicted while a request is in flight.
     pub fn keep_connection(&self) {
         if self.state.is_kept.load(Ordering::Relaxed) {
             return;
         }
         self.state.is_kept.store(true, Ordering::Relaxed);
         let Open { strangers, kept } = &mut *self.places.open.lock();
-        // Without a sender it is being closed.
+        // A connection without a sender is already being closed.
         if let Some(sender) = strangers.remove(&self.id) {
             kept.insert(self.id, (self.state.clone(), sender));
         }
     }
 
-    /// Notes a call of this caller, which is to be kept until it is answered.
+    /// Records the start of a request. Hold the returned guard until the response is complete.
     pub fn begin_call(&self) -> BegunCall {
         self.state.begun.fetch_add(1, Ordering::Relaxed);
         BegunCall { state: self.state.clone(), is_answered: false }
@@ -260,12 +276,13 @@ impl Caller {
 }
 
 impl BegunCall {
-    /// The call was answered.
+    /// Marks the response as complete, so that dropping the guard does not count as a cancellation.
     pub fn answered(&mut self) {
         self.is_answered = true;
     }
 
-    /// A part of the answer, for which the client has [`ARRIVAL_MAX`]: then it loses its connection.
+    /// Tracks a response chunk. The client is disconnected unless it reads the chunk within
+    /// [`ARRIVAL_MAX`].
     pub(crate) fn part(&self, data: Bytes) -> Bytes {
         let mut unread = self.state.unread.lock();
         let number = unread.last_key_value().map_or(0, |(last, _)| last + 1);
@@ -294,7 +311,7 @@ impl Drop for BegunCall {
             taken_back.fetch_add(1, Ordering::Relaxed);
             return;
         }
-        // What another thread does meanwhile may not count.
+        // The decrement is not atomic, so a concurrent update may be lost.
         let count = taken_back.load(Ordering::Relaxed);
         if count > 0 {
             taken_back.store(count - 1, Ordering::Relaxed);

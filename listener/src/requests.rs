@@ -1,7 +1,9 @@
-//! How many bytes of requests a server holds, from the first byte of each until it is answered.
+//! The memory budget for requests, which are counted from their first byte until their response is
+//! ready.
 //!
-//! Requests beyond the limits are refused. One address may use no more than it leaves to all others, so that nobody shuts
-//! them out with many connections, and shares that among its connections: see [`HeldBytes::is_fair`]. Small requests have a
+//! Requests that exceed the budget are rejected. One IP address may use at most as much as it
+//! leaves free, so that a client cannot starve others by opening many connections. The connections
+//! of an address share its allowance; see [`HeldBytes::is_fair`]. Small requests have an additional
 //! reserve, so that heartbeats and acknowledgements still pass while large sends wait for a leader.
 
 use std::collections::HashMap;
@@ -31,15 +33,16 @@ use tower::Service;
 
 use crate::places::Caller;
 
-/// How long a request, or a part of an answer, may take to arrive. Until then it takes memory that others could use.
+/// The time allowed for a request to arrive, or for the client to read a response chunk. It bounds
+/// how long a slow client holds memory.
 pub const ARRIVAL_MAX: Duration = Duration::from_secs(60);
-/// Size of a small request.
+/// The maximum size of a request that may use the reserve.
 const SMALL_BYTES: usize = 16 << 10;
 
-/// Bytes, and whose they are.
+/// Byte counts per owner, and their total.
 #[derive(Debug)]
 pub struct ByOwner<K> {
-    /// Of all owners.
+    /// The total number of bytes of all owners.
     pub bytes: usize,
     of: HashMap<K, usize>,
 }
@@ -51,12 +54,12 @@ impl<K> Default for ByOwner<K> {
 }
 
 impl<K: Clone + Eq + Hash> ByOwner<K> {
-    /// Of one owner.
+    /// Returns the number of bytes that `owner` holds.
     pub fn of(&self, owner: &K) -> usize {
         self.of.get(owner).copied().unwrap_or(0)
     }
 
-    /// An owner has `after` bytes where it had `before`.
+    /// Records that an allocation of `owner` changed from `before` to `after` bytes.
     pub fn change(&mut self, owner: &K, before: usize, after: usize) {
         self.bytes = self.bytes + after - before;
         let own = self.of(owner) + after - before;
@@ -68,7 +71,7 @@ impl<K: Clone + Eq + Hash> ByOwner<K> {
     }
 }
 
-/// The requests of a server.
+/// A server's memory budget for in-flight requests.
 #[derive(Debug)]
 pub struct Requests {
     bytes_max: usize,
@@ -77,7 +80,8 @@ pub struct Requests {
     held: Mutex<HeldBytes>,
 }
 
-/// Bytes of requests or answers. Those without a connection share an owner.
+/// The memory that requests or responses use, per connection and per IP address. Bytes without a
+/// connection are attributed to one shared owner.
 #[derive(Debug, Default)]
 pub struct HeldBytes {
     by_connection: ByOwner<Option<SocketAddr>>,
@@ -85,42 +89,45 @@ pub struct HeldBytes {
 }
 
 impl HeldBytes {
-    /// A connection has `after` bytes where it had `before`.
+    /// Records that an allocation of `connection` changed from `before` to `after` bytes.
     pub fn change(&mut self, connection: Option<SocketAddr>, before: usize, after: usize) {
         self.by_connection.change(&connection, before, after);
         self.by_address.change(&connection.map(|it| it.ip()), before, after);
     }
 
-    /// Whether a connection leaves enough of `bytes_max` to others. An address that is alone may use half of it. The more its
-    /// other connections use, the less each may have: the large ones stop while there is room for small ones.
+    /// Returns whether `connection` is within its fair share of `bytes_max`.
+    ///
+    /// A single IP address may use at most half of `bytes_max`. The more its other connections use,
+    /// the less each connection may use, so large requests are rejected while capacity remains for
+    /// small ones.
     pub fn is_fair(&self, connection: Option<SocketAddr>, bytes_max: usize) -> bool {
         let of_address = self.by_address.of(&connection.map(|it| it.ip()));
         let (used, own) = (self.by_address.bytes + of_address, self.by_connection.of(&connection));
-        // Without the connection itself.
+        // Exclude the connection's own bytes, which `used` counts twice.
         let free = (bytes_max + 2 * own).saturating_sub(used);
         used <= bytes_max && own.saturating_mul(bytes_max) <= free.saturating_mul(free)
     }
 }
 
 impl Requests {
-    /// For a server that holds `bytes_max` of all requests and `connection_bytes_max` of those of one connection, and beyond
-    /// both `reserve_bytes` of small ones.
+    /// Creates a budget of `bytes_max` in total and `connection_bytes_max` per connection. Requests
+    /// of up to 16 KiB may exceed both limits by `reserve_bytes`.
     pub fn new(bytes_max: usize, connection_bytes_max: usize, reserve_bytes: usize) -> Arc<Self> {
         Arc::new(Self { bytes_max, connection_bytes_max, reserve_bytes, held: Mutex::default() })
     }
 
-    /// Of all that arrive, wait or are served.
+    /// Returns the total size in bytes of the requests that are being received, queued or handled.
     pub fn bytes(&self) -> usize {
         self.held.lock().by_connection.bytes
     }
 
-    /// A request that arrives over `connection`.
+    /// Starts accounting for a request that arrives on `connection`.
     pub fn begin(self: &Arc<Self>, connection: Option<SocketAddr>) -> HeldRequest {
         HeldRequest { requests: self.clone(), connection, bytes: AtomicUsize::new(0) }
     }
 }
 
-/// A request, from its first byte until it is answered.
+/// A request's share of the memory budget, held from its first byte until its response is ready.
 #[derive(Debug)]
 pub struct HeldRequest {
     requests: Arc<Requests>,
@@ -129,12 +136,14 @@ pub struct HeldRequest {
 }
 
 impl HeldRequest {
-    /// That of a call, unless it came without a connection.
+    /// Returns the permit attached to `request`, or `None` if the request did not arrive over a
+    /// connection.
     pub fn of<T>(request: &tonic::Request<T>) -> Option<Arc<Self>> {
         request.extensions().get::<Arc<Self>>().cloned()
     }
 
-    /// Counts bytes that arrived. `false`: the server holds too many, or too many of this connection or address.
+    /// Adds received bytes to the permit. Returns `false` if the server, the connection or its IP
+    /// address is now over its limit; the bytes are counted in either case.
     pub fn add(&self, bytes: usize) -> bool {
         let Requests { bytes_max, connection_bytes_max, reserve_bytes, held } = &*self.requests;
         let mut held = held.lock();
@@ -145,7 +154,7 @@ impl HeldRequest {
             && held.by_connection.of(&self.connection) <= connection_bytes_max + reserve
     }
 
-    /// Counts no more what arrived so far: a message of a stream was dealt with.
+    /// Releases the bytes counted so far, for example after a message of a stream has been handled.
     pub fn clear(&self) {
         let mut held = self.requests.held.lock();
         let before = self.bytes.swap(0, Ordering::Relaxed);
@@ -163,20 +172,20 @@ impl Drop for HeldRequest {
     }
 }
 
-/// Why a request does not get further.
+/// The reason why a request was rejected while its body was being received.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Hindrance {
-    /// The server holds too many bytes, or too many of this connection or address.
+    /// The server, the connection or its IP address exceeded its memory limit.
     TooManyBytes,
-    /// It did not arrive within [`ARRIVAL_MAX`]: the text says so.
+    /// The request did not arrive within [`ARRIVAL_MAX`]. Contains the error message.
     TooSlow(String),
 }
 
-/// Starts to count a request.
+/// A callback that creates the permit for a new request.
 type Begin = dyn Fn(Option<&Caller>) -> HeldRequest + Send + Sync;
 
-/// A gRPC service whose requests count from their first byte until they are answered. Each has its [`HeldRequest`] among its
-/// extensions.
+/// A gRPC middleware that charges each request to a memory budget from its first byte until its
+/// response is ready. It adds the [`HeldRequest`] to the request's extensions.
 #[derive(Clone)]
 pub struct Counted<S> {
     service: S,
@@ -185,7 +194,8 @@ pub struct Counted<S> {
 }
 
 impl<S> Counted<S> {
-    /// `begin` starts to count a request, and `refuse` turns a [`Hindrance`] into the server's own error.
+    /// Wraps `service`. `begin` creates the permit for each request, and `refuse` converts a
+    /// [`Hindrance`] into the server's gRPC status.
     pub fn new(
         service: S,
         begin: impl Fn(Option<&Caller>) -> HeldRequest + Send + Sync + 'static,
@@ -213,10 +223,10 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        // First, so that limits, policies and logs all see the same address.
+        // This comes first, so that limits, ACL policies and logs all see the same address.
         Caller::use_relayed_address(&mut request);
         let held = Arc::new((self.begin)(request.extensions().get::<Caller>()));
-        // The only call of clients whose request is a stream of messages.
+        // `Telemetry` is the only client-facing RPC whose request is a stream.
         let has_pauses = request.uri().path().ends_with("/Telemetry");
         let refuse = self.refuse;
         let mut request =
@@ -231,14 +241,15 @@ where
     }
 }
 
-/// The body of a request, counted as it arrives.
+/// A request body that charges its bytes to a permit as they arrive, and enforces the transfer
+/// timeout.
 struct Arriving {
     body: Body,
     held: Arc<HeldRequest>,
     refuse: fn(Hindrance) -> Status,
-    /// The body is a stream of messages, between which the client may be silent for as long as it likes.
+    /// Whether the body is a stream of messages, between which the client may be idle indefinitely.
     has_pauses: bool,
-    /// Runs while something is missing.
+    /// The timer that runs while a message is incomplete.
     limit: Option<Pin<Box<Sleep>>>,
 }
 
@@ -315,7 +326,7 @@ mod tests {
         assert!(large.iter().all(|request| request.add(MIB)));
         let other = requests.begin(connection(5));
         assert!(other.add(SMALL_BYTES));
-        assert!(!other.add(1), "it is no longer small");
+        assert!(!other.add(1), "the request is too large for the reserve");
         drop((other, large));
         assert_eq!(requests.bytes(), 0);
         let held = requests.held.lock();
@@ -326,7 +337,7 @@ mod tests {
     fn an_address_with_many_connections_leaves_room_for_others() {
         let requests = Requests::new(4 * MIB, MIB, 0);
         let greedy: Vec<_> = (0..9).map(|port| requests.begin(connection(port))).collect();
-        // What is refused is dropped.
+        // Rejected requests are dropped, which releases their bytes.
         let held: Vec<_> = greedy.into_iter().filter(|request| request.add(MIB)).collect();
         assert_eq!(held.len(), 2);
         assert!(requests.begin(Some(SocketAddr::from(([127, 0, 0, 2], 1)))).add(MIB));
@@ -336,7 +347,7 @@ mod tests {
     fn large_requests_leave_room_for_a_neighbour_at_the_same_address() {
         let requests = Requests::new(256 * MIB, 64 * MIB, 0);
         let mut large: Vec<_> = (0..50).map(|port| requests.begin(connection(port))).collect();
-        // What is refused is dropped.
+        // Rejected requests are dropped, which releases their bytes.
         large.retain(|request| (0..64).all(|_| request.add(MIB / 16)));
         assert!(large.len() > 25, "{}", large.len());
         assert!(requests.begin(connection(99)).add(MIB / 16));
@@ -364,7 +375,7 @@ mod tests {
         let greedy = requests.begin(connection(1));
         assert!(greedy.add(MIB));
         assert!(!requests.begin(connection(1)).add(SMALL_BYTES + 1));
-        assert!(requests.begin(connection(1)).add(SMALL_BYTES), "small ones still pass");
+        assert!(requests.begin(connection(1)).add(SMALL_BYTES), "small requests use the reserve");
         assert!(requests.begin(connection(2)).add(SMALL_BYTES + 1));
     }
 }

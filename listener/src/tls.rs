@@ -1,14 +1,14 @@
-//! The certificates of a process, and what TLS makes of them: for its ports, and for its connections to other servers.
+//! TLS configuration for a process's ports and for its connections to other servers.
 //!
-//! Files are read again when they have changed; the next connection uses what they hold then, and none is closed for it.
+//! Certificate files are reloaded when they change. New connections use the new certificates, and
+//! existing connections stay open.
 //!
-//! With a certificate authority (CA), brokers, name servers and operators know each other by the certificates that it gave
-//! them ([`Role`]), and a port may be for them alone.
+//! If a certificate authority (CA) is configured, brokers, name servers and operators authenticate
+//! each other with the certificates that it issued, and a port can require a minimum [`Role`]. The
+//! `authority` module issues these certificates.
 //!
-//! Invariant: the `ring` provider is named each time, so that no other crate of the process can
-//! change the cryptography by feature unification or a global default.
-//!
-//! Not here: making certificates (`authority`), and who connects to whom.
+//! Every configuration selects the `ring` provider explicitly, so that no other crate can change
+//! the cryptography through feature unification or a process-wide default.
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -44,60 +44,66 @@ use yasna::tags::TAG_UTCTIME;
 
 use crate::connect;
 
-/// A name in the certificate of every broker and name server, beside those by which clients know it. Who connects to one of
-/// them checks this name and no address, so that it may move.
+/// The DNS name that every broker and name server certificate contains in addition to the names
+/// that clients use. Connections within the cluster verify this name instead of the address, so
+/// that a server can change its address.
 pub const NODE_NAME: &str = "raftmq-node";
 
-/// How often files are looked at.
+/// The interval at which certificate files are checked for changes.
 const LOOK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The certificates of this process, if they come from files.
+/// The server certificates of this process, if they were loaded from files.
 static OWN: RwLock<Option<Certificates>> = RwLock::new(None);
 
-/// What this process connects with, if it is an operator's command.
+/// The TLS files for outbound connections, if this process is an admin command.
 static OPERATOR: OnceLock<Operator> = OnceLock::new();
 
-/// What a server does about TLS.
+/// The TLS mode of a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Tls {
-    /// Plaintext only.
+    /// TLS is disabled, and only plaintext is accepted.
     Off,
-    /// A certificate made at start; official Java and Go clients accept it as they are.
+    /// A self-signed certificate is generated at startup. The official Java and Go clients accept
+    /// it without configuration.
     SelfSigned,
-    /// PEM files.
+    /// The certificates are loaded from PEM files.
     Files {
-        /// The certificate chain, the server's own first.
+        /// The certificate chain, starting with the server's certificate.
         certificate: PathBuf,
         /// The private key: PKCS#8, PKCS#1 or SEC1.
         key: PathBuf,
-        /// The certificate of the CA whose certificates other servers and operators must have. `None`: they need none.
+        /// The certificate of the CA that issues the certificates of other servers and operators.
+        /// `None` disables mutual TLS.
         ca: Option<PathBuf>,
     },
 }
 
-/// Who may connect without TLS.
+/// The policy for connections that do not use TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Plaintext {
-    /// Other servers and operators, too: while they are given certificates one after the other, or without a CA.
+    /// Clients, servers and operators may use plaintext. This applies without a CA, or during a
+    /// rolling migration to TLS.
     Everybody,
-    /// Clients only.
+    /// Only clients may use plaintext.
     Clients,
-    /// Nobody.
+    /// All connections must use TLS.
     Nobody,
 }
 
-/// As whom somebody connects, by the certificate that was shown.
+/// The privilege level of a connection, derived from its client certificate. Roles are ordered from
+/// least to most privileged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// There was none.
+    /// No certificate was presented.
     Stranger,
-    /// It is one of the CA.
+    /// The certificate was issued by the CA.
     Operator,
-    /// It has [`NODE_NAME`], too. While everybody may do without TLS, whoever does counts as a node.
+    /// The certificate was issued by the CA and contains [`NODE_NAME`]. Under
+    /// [`Plaintext::Everybody`], every connection has this role.
     Node,
 }
 
-/// The certificates of a server, always as they are now.
+/// A shared handle to a server's current certificates, which reflects reloads.
 #[derive(Clone)]
 pub struct Certificates(Arc<Inner>);
 
@@ -107,30 +113,34 @@ struct Inner {
     settings: RwLock<Settings>,
 }
 
-/// What is made of the files.
+/// The rustls configurations that are built from the certificate files.
 struct Settings {
-    /// The contents of the files.
+    /// The contents of the chain, key and CA files, used to detect changes.
     files: Vec<Vec<u8>>,
-    /// For ports that ask for no certificate.
+    /// The configuration for ports that do not request a client certificate.
     clients: Arc<ServerConfig>,
     ours: Option<Ours>,
 }
 
-/// For those who know each other.
+/// The mutual TLS configurations for connections inside the cluster.
 struct Ours {
-    /// For ports that ask for a certificate but do not require one.
+    /// The configuration for ports that request a client certificate but do not require one.
     asking: Arc<ServerConfig>,
-    /// For those that do not.
+    /// The configuration for ports that require a client certificate.
     demanding: Arc<ServerConfig>,
     connecting: Arc<ClientConfig>,
 }
 
 impl Tls {
-    /// The certificates for [`crate::Listener::bind`], if there are any; `names` go into a self-signed one. Those in files are
-    /// also what this process shows to other servers from now on. Must be called within a tokio runtime.
+    /// Loads the certificates for [`crate::Listener::bind`], or returns `None` if TLS is off.
+    /// `names` are the subject names of a self-signed certificate.
+    ///
+    /// Certificates from files are reloaded periodically, and this process also presents them to
+    /// other servers. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// [`TlsError`] names the file and the cause.
+    /// Returns a [`TlsError`] if a file cannot be read, or a certificate cannot be generated or
+    /// used.
     pub fn load(
         &self,
         names: &[String],
@@ -163,38 +173,39 @@ impl Tls {
         Ok(Some(certificates))
     }
 
-    /// Whether what the files hold now could be used.
+    /// Validates the current contents of the certificate files without applying them.
     ///
     /// # Errors
-    /// [`TlsError`] names the file and the cause.
+    /// Returns a [`TlsError`] if a file cannot be read or its contents cannot be used.
     pub fn check(&self) -> Result<(), TlsError> {
         let Tls::Files { certificate, key, ca } = self else { return Ok(()) };
         Settings::make(certificate, key, ca.as_deref(), read(certificate, key, ca)?).map(drop)
     }
 }
 
-/// Those of this process, if they come from files.
+/// Returns the server certificates of this process, if they were loaded from files.
 pub(crate) fn own() -> Option<Certificates> {
     OWN.read().clone()
 }
 
-/// Reads the files of this process again, if it has any.
+/// Reloads the certificate files of this process, if it has any.
 pub fn reload() {
     if let Some(own) = own() {
         own.reload();
     }
     if let Some(Err(error)) = OPERATOR.get().map(Operator::put_to_use) {
-        error!(%error, "keeping the old certificates: the new ones are invalid");
+        error!(%error, "failed to reload certificates; keeping the old ones");
     }
 }
 
-/// The file of this process whose certificate ends first, and when: in milliseconds since 1970. `None`: it uses none.
+/// Returns the certificate file of this process that expires first, and its expiry as Unix time in
+/// milliseconds. Returns `None` if the process uses no certificate files.
 pub fn first_certificate_to_end() -> Option<(PathBuf, u64)> {
     let (path, ends) = own()?.ends().into_iter().min_by_key(|(_, ends)| *ends)?;
     Some((path, u64::try_from(ends).unwrap_or(0) * 1000))
 }
 
-/// Reads files again, as long as somebody uses what they hold.
+/// Reloads the certificate files periodically, until the last `Certificates` handle is dropped.
 async fn look(certificates: Weak<Inner>) {
     loop {
         tokio::time::sleep(LOOK_INTERVAL).await;
@@ -204,8 +215,8 @@ async fn look(certificates: Weak<Inner>) {
 }
 
 impl Certificates {
-    /// Uses what the files hold now. If that is of no use, everything stays as it is: a key may be there before its
-    /// certificate.
+    /// Reloads the certificate files. Keeps the previous certificates if the new contents are
+    /// invalid, for example because a new key was written before its certificate.
     pub fn reload(&self) {
         let Tls::Files { certificate, key, ca } = &self.0.tls else { return };
         let made = read(certificate, key, ca).and_then(|files| {
@@ -223,13 +234,13 @@ impl Certificates {
             Ok(Some(settings)) => {
                 *self.0.settings.write() = settings;
                 self.put_to_use();
-                info!(certificate = %certificate.display(), "using new certificates");
+                info!(certificate = %certificate.display(), "reloaded the certificates");
             }
-            Err(error) => error!(%error, "keeping the old certificates: the new ones are invalid"),
+            Err(error) => error!(%error, "failed to reload certificates; keeping the old ones"),
         }
     }
 
-    /// When the first certificate in each file ends, in seconds since 1970.
+    /// Returns the earliest certificate expiry in each file, as Unix time in seconds.
     fn ends(&self) -> Vec<(PathBuf, i64)> {
         let Tls::Files { certificate, ca, .. } = &self.0.tls else { return Vec::new() };
         let settings = self.0.settings.read();
@@ -244,7 +255,8 @@ impl Certificates {
         }
     }
 
-    /// For the next connection to a port that is for this role. `None`: for clients, without a question.
+    /// Returns the current configuration for a port that requires `role`. `None` denotes a client
+    /// port, which requests no certificate.
     pub(crate) fn server_config(&self, role: Option<Role>) -> Arc<ServerConfig> {
         let settings = self.0.settings.read();
         match (&settings.ours, role) {
@@ -254,14 +266,14 @@ impl Certificates {
         }
     }
 
-    /// For the next connection of a browser, which speaks HTTP/1.
+    /// Returns the current configuration for an HTTP/1 port.
     pub(crate) fn for_browsers(&self) -> Arc<ServerConfig> {
         let mut config = ServerConfig::clone(&self.0.settings.read().clients);
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         Arc::new(config)
     }
 
-    /// Whether such a port takes connections without TLS.
+    /// Returns whether a port that requires `role` accepts plaintext connections.
     pub(crate) fn allow_plaintext(&self, role: Option<Role>) -> bool {
         let is_for_clients = role.is_none_or(|role| role == Role::Stranger);
         match self.0.plaintext {
@@ -271,13 +283,13 @@ impl Certificates {
         }
     }
 
-    /// Whether nobody needs a certificate.
+    /// Returns whether every connection is trusted, with or without a certificate.
     pub(crate) fn trusts_everybody(&self) -> bool {
         self.0.plaintext == Plaintext::Everybody
     }
 }
 
-/// Whose certificate this is, the first of a chain that was verified.
+/// Returns the role that the leaf certificate of a verified `chain` proves.
 pub(crate) fn role(chain: Option<&[CertificateDer<'static>]>) -> Role {
     let Some(certificate) = chain.and_then(|chain| chain.first()) else { return Role::Stranger };
     let is_node = ParsedCertificate::try_from(certificate).is_ok_and(|certificate| {
@@ -287,42 +299,43 @@ pub(crate) fn role(chain: Option<&[CertificateDer<'static>]>) -> Role {
     if is_node { Role::Node } else { Role::Operator }
 }
 
-/// Why a certificate cannot be used.
+/// An error from loading, generating or validating a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file is missing, unreadable or not PEM.
-    #[error("could not read {what} from {path}: {source}")]
+    #[error("failed to read {what} from {path}: {source}")]
     Read {
-        /// `the certificate chain`, `the private key` or `the certificate of the CA`.
+        /// The kind of file: `the certificate chain`, `the private key` or `the CA certificate`.
         what: &'static str,
-        /// The file that was named.
+        /// The path of the file.
         path: PathBuf,
-        /// The cause.
+        /// The underlying error.
         source: pem::Error,
     },
-    /// A certificate could not be made, for example for a name that is not ASCII.
-    #[error("could not make a certificate: {0}")]
+    /// A certificate could not be generated, for example because a name is not ASCII.
+    #[error("failed to generate a certificate: {0}")]
     Generate(#[from] rcgen::Error),
-    /// Certificate and key do not belong together, or are of a kind rustls does not know.
-    #[error("could not use the certificate: {0}")]
+    /// The certificate does not match the key, or rustls does not support its type.
+    #[error("invalid certificate or key: {0}")]
     Unusable(#[from] rustls::Error),
-    /// The CA did not make it, or not for a server that also connects to others.
+    /// The certificate was not issued by the CA, or is not valid for mutual TLS between nodes.
     #[error(
-        "other servers would refuse the certificate {path}: it must come from a CA in tls_ca, have the name {NODE_NAME}, and be \
-         for clients as well as servers (extended key usage)",
+        "other servers would reject the certificate {path}: it must be issued by a CA in tls_ca, \
+         have the name {NODE_NAME}, and allow both client and server authentication (extended \
+         key usage)",
         path = .0.display()
     )]
     Foreign(PathBuf),
-    /// It was valid once, and is to replace one that still is.
+    /// The reloaded certificate has expired, while the certificate in use is still valid.
     #[error("the certificate {} has expired", .0.display())]
     Ended(PathBuf),
 }
 
 const CHAIN: &str = "the certificate chain";
 const KEY: &str = "the private key";
-const CA: &str = "the certificate of the CA";
+const CA: &str = "the CA certificate";
 
-/// What the files hold, in this order.
+/// Returns the contents of the chain, key and optional CA files, in that order.
 fn read(certificate: &Path, key: &Path, ca: &Option<PathBuf>) -> Result<Vec<Vec<u8>>, TlsError> {
     let files = [(CHAIN, certificate), (KEY, key)].into_iter();
     let files = files.chain(ca.iter().map(|ca| (CA, ca.as_path())));
@@ -350,7 +363,7 @@ fn certificates(
     found.map_err(unreadable(what, path))
 }
 
-/// From what [`read`] found in these files.
+/// Parses the certificate chain and the private key from the contents that [`read`] returned.
 fn chain_and_key(
     certificate: &Path,
     key: &Path,
@@ -413,8 +426,8 @@ impl Ours {
     }
 }
 
-/// Whether other servers would refuse this chain at any time. An expired one is not foreign: clients that do not check the
-/// time still connect.
+/// Returns whether other servers would reject `chain` regardless of the current time. Expiry is
+/// ignored, because clients that do not check it can still connect.
 fn is_foreign(verifier: &dyn ClientCertVerifier, chain: &[CertificateDer<'static>]) -> bool {
     use CertificateError::{BadSignature, InvalidPurpose, InvalidPurposeContext, UnknownIssuer};
     let verified = verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now());
@@ -427,16 +440,16 @@ fn is_foreign(verifier: &dyn ClientCertVerifier, chain: &[CertificateDer<'static
     is_refused || role(Some(chain)) != Role::Node
 }
 
-/// The files of an operator.
+/// The TLS files with which an admin command connects to servers.
 struct Operator {
     ca: PathBuf,
-    /// The certificate and its key.
+    /// The paths of the client certificate and its key.
     own: Option<(PathBuf, PathBuf)>,
     or_plaintext: bool,
 }
 
 impl Operator {
-    /// New connections use what the files hold now.
+    /// Reads the files and applies them to new outbound connections.
     fn put_to_use(&self) -> Result<(), TlsError> {
         let roots = root_certificates(&self.ca, &read_file(CA, &self.ca)?)?;
         let own = self.own.as_ref().map(|(certificate, key)| {
@@ -448,12 +461,15 @@ impl Operator {
     }
 }
 
-/// Connects this process to our servers with TLS from now on: to those with a certificate of the CA in this file. Operators
-/// show the certificate in `own`, with its key. The files are read again, since some commands run for years. Must be called
+/// Enables TLS for the outbound connections of an admin command. Servers must present a certificate
+/// issued by the CA in the file `ca`. `own` contains the paths of the client certificate and its
+/// key.
+///
+/// The files are reloaded periodically, because some commands run for years. Must be called at most
 /// once, and within a tokio runtime.
 ///
 /// # Errors
-/// [`TlsError`] names the file and the cause.
+/// Returns a [`TlsError`] if a file cannot be read or its contents cannot be used.
 pub fn connect_as_operator(
     ca: PathBuf,
     own: Option<(PathBuf, PathBuf)>,
@@ -494,7 +510,7 @@ fn server_config(
         .with_safe_default_protocol_versions()?
         .with_client_cert_verifier(clients)
         .with_single_cert(chain, key.clone_key())?;
-    // gRPC clients insist on it.
+    // gRPC clients require `h2` to be negotiated through ALPN.
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Arc::new(config))
 }
@@ -518,24 +534,24 @@ const EXPIRY: &str = "raftmq_certificate_expiry_seconds";
 
 fn note_end(path: &Path, ends: i64) {
     let file = path.display().to_string();
-    metrics::describe_gauge!(EXPIRY, "When a certificate ends, in seconds since 1970.");
+    metrics::describe_gauge!(EXPIRY, "Expiry time of a certificate, as Unix time in seconds.");
     metrics::gauge!(EXPIRY, "file" => file).set(ends as f64);
 }
 
-/// Whether the first certificate in a file, that of the server itself, has expired.
+/// Returns whether the leaf certificate, which is the first in `file`, has expired.
 fn has_ended(file: &[u8]) -> bool {
     let own = CertificateDer::pem_slice_iter(file).map_while(Result::ok).next();
     let ends = own.and_then(|it| yasna::parse_der(&it, read_expiry).ok());
     ends.is_some_and(|ends| u64::try_from(ends).unwrap_or(0) < UnixTime::now().as_secs())
 }
 
-/// When the first of the certificates in a file ends, in seconds since 1970.
+/// Returns the earliest expiry of the certificates in `file`, as Unix time in seconds.
 fn first_end(file: &[u8]) -> Option<i64> {
     let certificates = CertificateDer::pem_slice_iter(file).map_while(Result::ok);
     certificates.filter_map(|it| yasna::parse_der(&it, read_expiry).ok()).min()
 }
 
-/// When a certificate ends, in seconds since 1970 (RFC 5280, section 4.1).
+/// Parses the `notAfter` field of a certificate (RFC 5280, section 4.1) as Unix time in seconds.
 pub(crate) fn read_expiry(certificate: BERReader<'_, '_>) -> ASN1Result<i64> {
     certificate.read_sequence(|parts| {
         let ends = parts.next().read_sequence(|fields| {
@@ -584,11 +600,11 @@ mod tests {
         let missing = Path::new("/nonexistent/cert.pem");
         let text = read(missing, missing, &None).unwrap_err().to_string();
         assert!(
-            text.starts_with("could not read the certificate chain from /nonexistent"),
+            text.starts_with("failed to read the certificate chain from /nonexistent"),
             "{text}"
         );
         let text = certificates(CA, missing, b"").unwrap_err().to_string();
-        assert!(text.starts_with("could not read the certificate of the CA"), "{text}");
+        assert!(text.starts_with("failed to read the CA certificate"), "{text}");
     }
 
     #[test]
@@ -604,7 +620,7 @@ mod tests {
         use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
         let directory = tempfile::tempdir().unwrap();
         let [certificate, key] = ["tls.crt", "tls.key"].map(|name| directory.path().join(name));
-        // It is its own CA.
+        // The self-signed certificate also serves as the CA.
         let ca = Some(certificate.clone());
         let tls = Tls::Files { certificate: certificate.clone(), key: key.clone(), ca };
         for (purposes, is_usable) in
@@ -640,7 +656,7 @@ mod tests {
         certificates.reload();
         assert!(end() > before);
 
-        // One of last year does not replace it.
+        // An expired certificate does not replace a valid one.
         let mut params = rcgen::CertificateParams::new(names()).unwrap();
         params.not_after = (std::time::SystemTime::now() - Duration::from_secs(86_400)).into();
         let pair = rcgen::KeyPair::generate().unwrap();
@@ -663,7 +679,7 @@ mod tests {
         let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() as i64;
         let days = (yasna::parse_der(&node[0], read_expiry).unwrap() - now) / 86_400;
         assert!((360..=370).contains(&days), "{days}");
-        // After 2049 times are written in another way.
+        // Dates after 2049 are encoded as `GeneralizedTime` instead of `UTCTime`.
         let (endless, _) = self_signed(&names()).unwrap();
         assert!(yasna::parse_der(&endless, read_expiry).unwrap() > 2_524_608_000);
     }

@@ -1,7 +1,7 @@
-//! What is kept until an answer has been sent, and who took it.
+//! Response body adapters that hold a guard until the data has been sent.
 //!
-//! The HTTP server takes large parts of an answer long before the client reads them. So what counts its bytes has to go with
-//! them.
+//! The HTTP server buffers large parts of a response long before the client reads them. A guard
+//! that accounts for those bytes must therefore be attached to the buffers themselves.
 
 use std::sync::Arc;
 
@@ -23,7 +23,8 @@ impl<T> AsRef<[u8]> for Unsent<T> {
     }
 }
 
-/// Keeps the `T` among the extensions of a response, if there is one, until the last byte was sent or dropped.
+/// Moves the `Arc<T>` extension of `response`, if present, into its body, and holds it until the
+/// last byte has been sent or dropped.
 pub fn hold_until_sent<T: Send + Sync + 'static>(
     mut response: http::Response<Body>,
 ) -> http::Response<Body> {
@@ -36,13 +37,14 @@ pub fn hold_until_sent<T: Send + Sync + 'static>(
     })
 }
 
-/// The same for a body that is in memory: its length stays known.
+/// Attaches `held` to `data` until the data has been sent or dropped. Use it for an in-memory body,
+/// whose length then remains known.
 pub fn hold_data_until_sent<T: Send + Sync + 'static>(data: Bytes, held: Arc<T>) -> Bytes {
     Bytes::from_owner(Unsent { data, _held: held })
 }
 
-/// Notes that a call was answered when its client takes the last part of the answer. One that does not take a part in time
-/// loses its connection.
+/// Marks the request as complete when the end of the response body is reached. A client that does
+/// not read a chunk within the transfer timeout is disconnected.
 pub fn answered_at_end(
     response: http::Response<Body>,
     mut call: BegunCall,

@@ -1,6 +1,6 @@
-//! Who gets into which port with which certificate, and what happens when files are renewed.
+//! Tests certificate-based access to ports, and reloading of renewed certificate files.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(clippy::unwrap_used, reason = "a panic is how a test reports failure")]
 
 use std::io;
 use std::net::SocketAddr;
@@ -30,7 +30,7 @@ use tokio_stream::StreamExt;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// A server's files.
+/// A server's certificate files, and the CA that issued them.
 struct Files {
     authority: Authority,
     directory: tempfile::TempDir,
@@ -49,7 +49,7 @@ impl Files {
         self.directory.path().join(name)
     }
 
-    /// Gives the server a certificate of this CA.
+    /// Replaces the server's certificate and key with new ones issued by `authority`.
     fn renew(&self, authority: &Authority) {
         let Issued { certificate, key } = authority.node(&["localhost".to_owned()]).unwrap();
         std::fs::write(self.path("tls.crt"), certificate).unwrap();
@@ -63,7 +63,7 @@ impl Files {
     }
 }
 
-/// A port that answers each connection with one byte: its role.
+/// Starts a port that responds to each connection with one byte: the connection's role.
 async fn serve(certificates: &Certificates, role: Option<Role>) -> SocketAddr {
     let listener = Listener::bind("127.0.0.1:0", Some(certificates.clone())).await.unwrap();
     let listener = role.into_iter().fold(listener, Listener::role);
@@ -72,7 +72,7 @@ async fn serve(certificates: &Certificates, role: Option<Role>) -> SocketAddr {
     tokio::spawn(async move {
         while let Some(Ok(mut connection)) = incoming.next().await {
             let role = connection.caller().role as u8;
-            // The client may have gone.
+            // The client may have disconnected.
             let _ = connection.write_all(&[role]).await;
             let _ = connection.shutdown().await;
         }
@@ -80,7 +80,8 @@ async fn serve(certificates: &Certificates, role: Option<Role>) -> SocketAddr {
     address
 }
 
-/// The role that a port sees. `own`: what is shown to it; the server must have a certificate of the CA in `ca`.
+/// Connects with the client certificate `own`, and returns the role that the port granted. The
+/// server's certificate must be issued by the CA in the file `ca`.
 async fn connect(port: SocketAddr, ca: &Path, own: Option<&Issued>) -> io::Result<u8> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(ca).unwrap()).unwrap();
@@ -118,7 +119,8 @@ async fn ports_take_those_for_whom_they_are() {
     let foreign = Authority::new().unwrap().node(&[]).unwrap();
     let [stranger, known, trusted] =
         [Role::Stranger, Role::Operator, Role::Node].map(|it| it as u8);
-    // For clients, name servers, operators and nodes: what each sees of nobody, an operator and a node.
+    // Each row is a port (client, name server, admin, peer) with the role that it grants for no
+    // certificate, an operator certificate and a node certificate.
     for (port, expected) in [
         (None, [Some(stranger); 3]),
         (Some(Role::Stranger), [Some(stranger), Some(known), Some(trusted)]),
@@ -160,12 +162,12 @@ async fn renewed_files_are_in_use_without_a_restart() {
     let next = Authority::new().unwrap();
     std::fs::write(&next_ca, next.own().unwrap().certificate).unwrap();
 
-    // A key whose certificate is still to come.
+    // A new key without its certificate is ignored.
     std::fs::write(files.path("tls.key"), next.node(&[]).unwrap().key).unwrap();
     certificates.reload();
     connect(port, &ca, None).await.unwrap();
 
-    // Other servers do not know this CA yet.
+    // A certificate from a CA that is not trusted yet is ignored.
     let old = files.path("old.crt");
     std::fs::copy(&ca, &old).unwrap();
     files.renew(&next);

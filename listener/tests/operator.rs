@@ -1,6 +1,7 @@
-//! What an operator's command connects with. In a program of its own, since that is the same for a whole process.
+//! Tests the outbound TLS configuration of admin commands. This is a separate test binary, because
+//! the configuration is process-wide.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(clippy::unwrap_used, reason = "a panic is how a test reports failure")]
 
 use raftmq_listener::Authority;
 use raftmq_listener::Listener;

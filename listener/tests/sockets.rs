@@ -1,6 +1,6 @@
-//! Real sockets against a real port that serves gRPC health.
+//! Tests the accept loop over real sockets, against a port that serves the gRPC health service.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(clippy::unwrap_used, reason = "a panic is how a test reports failure")]
 
 use std::io;
 use std::net::SocketAddr;
@@ -33,9 +33,9 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 use tower::service_fn;
 
-/// Long enough for a loaded machine; no passing test waits for it.
+/// A timeout that is long enough for a loaded machine. Passing tests never reach it.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Clients that say something are quicker, also on a loaded machine.
+/// A handshake timeout that active clients meet even on a loaded machine.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
 #[tokio::test]
@@ -66,7 +66,7 @@ async fn the_log_says_why_tls_clients_are_refused_but_not_each_time() {
         assert_closed(stream).await;
     }
     let logged = std::fs::read_to_string(log.path()).unwrap();
-    assert_eq!(logged.matches("the client wants TLS, which is off").count(), 1, "{logged}");
+    assert_eq!(logged.matches("requested TLS, which is disabled").count(), 1, "{logged}");
 }
 
 #[tokio::test]
@@ -105,7 +105,7 @@ async fn silent_strangers_make_room_for_newcomers() {
     let limits = Limits { connections_max: 2, ..Limits::default() };
     let port = serve(Tls::Off, limits).await;
     let mut strangers = Vec::new();
-    // The second half speaks HTTP/2 and then asks for nothing.
+    // The last three connections send the HTTP/2 preface but no request.
     for opening in [&b""[..], b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"] {
         for _ in 0..3 {
             let mut stream = TcpStream::connect(port).await.unwrap();
@@ -149,7 +149,7 @@ async fn http_answers_although_strangers_hold_its_port() {
     let mut client = TcpStream::connect(port).await.unwrap();
     client.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
     let mut answer = String::new();
-    // Ends when the idle connection is closed.
+    // The read completes when the server closes the idle connection.
     let read = client.read_to_string(&mut answer);
     tokio::time::timeout(PATIENCE, read).await.unwrap().unwrap();
     assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("here"), "{answer}");
@@ -227,14 +227,15 @@ async fn wait_for_health(port: SocketAddr) {
     tokio::time::timeout(PATIENCE, served).await.unwrap();
 }
 
-/// An alert or a reset is as good as an end.
+/// Asserts that the server closes `stream`. A TLS alert or a TCP reset also counts as closing.
 async fn assert_closed(mut stream: TcpStream) {
     let mut rest = Vec::new();
     let _end = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut rest)).await.unwrap();
-    assert!(rest.len() < 64, "unexpected answer: {rest:?}");
+    assert!(rest.len() < 64, "unexpected response: {rest:?}");
 }
 
-/// A certificate for localhost in files that live as long as the last returned value.
+/// Writes a self-signed certificate for `localhost`. The files exist until the returned directory
+/// is dropped.
 fn certificate_files() -> (Tls, PathBuf, tempfile::TempDir) {
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! How many bytes of answers wait until clients read them. They are counted like requests, so that a client that reads none
-//! leaves room for others.
+//! Memory budget for responses that clients have not read yet. Responses are accounted like
+//! requests, so a client that never reads cannot starve other clients.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,27 +14,28 @@ use tonic::Request;
 use tonic::Response;
 use tonic::Status;
 
-/// Bytes of all small answers, of which an address may use half.
+/// The total budget for small responses, in bytes. One IP address may use half of it.
 const SMALL_ANSWERS_BYTES_MAX: usize = 32 << 20;
-/// The same for one connection.
+/// The budget for small responses per connection, in bytes.
 const CONNECTION_BYTES_MAX: usize = 8 << 20;
-/// Bytes of all others. They have room of their own, so that they do not keep small answers from other clients.
+/// The total budget for large responses, in bytes. It is separate so that large responses cannot
+/// block small ones.
 const LARGE_ANSWERS_BYTES_MAX: usize = 64 << 20;
-/// A route of some hundred queues.
+/// The maximum size of a small response, enough for a route with a few hundred queues.
 const SMALL_BYTES_MAX: usize = 64 << 10;
 
-/// Why there is no room.
+/// The error message for an exhausted response budget.
 pub(crate) const TOO_MANY: &str =
-    "this name server holds too many answers that were not read; try again in a moment";
+    "name server memory limit for unread responses reached; retry with backoff";
 
-/// Room for answers.
+/// Limits the bytes of unread responses.
 #[derive(Clone)]
 pub(crate) struct Answers {
     small: Arc<Requests>,
     large: Arc<Requests>,
 }
 
-/// Room that an answer takes as long as this is kept.
+/// A reservation in the response budget, released on drop.
 pub(crate) type Held = HeldRequest;
 
 impl Default for Answers {
@@ -47,19 +48,21 @@ impl Default for Answers {
 }
 
 impl Answers {
-    /// `None`: there is no room for this many bytes, overall or for this connection or its address.
+    /// Reserves `bytes` for a response. Returns `None` if that exceeds the total limit or the limit
+    /// of the connection or its IP address.
     pub(crate) fn hold(&self, connection: Option<SocketAddr>, bytes: usize) -> Option<Held> {
         let room = if bytes <= SMALL_BYTES_MAX { &self.small } else { &self.large };
         let held = room.begin(connection);
         add(&held, bytes).then_some(held)
     }
 
-    /// For an answer that a broker gives in parts: see [`hold_next`].
+    /// Creates an empty permit for a stream that is forwarded from a broker. See [`hold_next`].
     pub(crate) fn begin(&self, connection: Option<SocketAddr>) -> Held {
         self.large.begin(connection)
     }
 
-    /// An answer that is counted until it has been sent: see [`raftmq_listener::hold_until_sent`].
+    /// Builds a response that counts against the budget until it has been sent. See
+    /// [`raftmq_listener::hold_until_sent`].
     pub(crate) fn respond<Q, A: Message>(
         &self,
         request: &Request<Q>,
@@ -74,8 +77,10 @@ impl Answers {
     }
 }
 
-/// Counts the next part of an answer instead of the last one, which its client has taken. Small ones are not counted: there
-/// are few at a time. `false`: there is no room.
+/// Releases the previous stream item, which the client has read, and reserves memory for `part`.
+/// Small items are not counted, because only a few exist at a time.
+///
+/// Returns `false` if the budget is exhausted.
 pub(crate) fn hold_next(held: &Held, part: &impl Message) -> bool {
     held.clear();
     let bytes = part.encoded_len();

@@ -1,33 +1,35 @@
 //! Name server settings.
 //!
-//! Not here: reading files, flags and the environment (the `raftmq` binary does).
+//! The `raftmq` binary builds them from files, flags and environment variables.
 
 pub use raftmq_listener::Plaintext;
 pub use raftmq_listener::Tls;
 use raftmq_listener::is_loopback;
 
-/// One name server.
+/// The configuration of a name server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// Where clients ask for routes and leaders register, `host:port`.
+    /// The `host:port` on which clients query routes and leaders register.
     pub listen: String,
-    /// Another port for classic clients, `host:port`: the one that they have in their configuration. They may come to
-    /// `listen` as well.
+    /// An additional `host:port` for remoting clients, so that they can keep their configured port.
+    /// They can also connect to `listen`.
     pub remoting_listen: Option<String>,
-    /// Where metrics and probes are served, `host:port`.
+    /// The `host:port` that serves metrics and health probes.
     pub http_listen: String,
-    /// The certificates of this server, and those that brokers must have.
+    /// The server's certificate and the CA that verifies broker certificates.
     pub tls: Tls,
-    /// Who may connect without TLS. `None`: clients; without a CA, brokers, too.
+    /// The peers that may connect without TLS. `None` allows clients, and also brokers if no CA is
+    /// configured.
     pub plaintext: Option<Plaintext>,
-    /// Names and addresses that go into a self-signed certificate.
+    /// The host names and IP addresses to include in a self-signed certificate.
     pub tls_names: Vec<String>,
-    /// Files and connections that this server may have open at once; its ports share what files do not need.
+    /// The maximum number of open file descriptors. The listeners share the descriptors that are
+    /// not reserved for files.
     pub descriptors: usize,
 }
 
 impl Config {
-    /// Whether anybody on another machine can register as a broker.
+    /// Returns whether a remote peer can register as a broker without authenticating.
     pub fn is_open(&self) -> bool {
         let has_ca = matches!(&self.tls, Tls::Files { ca: Some(_), .. });
         let knows_brokers = has_ca && self.plaintext != Some(Plaintext::Everybody);
@@ -36,7 +38,7 @@ impl Config {
 }
 
 impl Default for Config {
-    /// The standard ports on loopback.
+    /// Returns a configuration that listens on the standard ports on loopback.
     fn default() -> Self {
         Self {
             listen: "127.0.0.1:8081".to_owned(),

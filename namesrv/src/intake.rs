@@ -1,4 +1,5 @@
-//! How many bytes of requests a name server holds: everybody may connect, and a few requests for brokers are large.
+//! Admission control: limits the memory held by requests. Any client can connect, and some requests
+//! that are forwarded to brokers are large.
 
 use raftmq_listener::Caller;
 use raftmq_listener::HeldRequest;
@@ -9,14 +10,15 @@ use raftmq_proto::limits::Refused;
 use raftmq_proto::v2::Code;
 use tonic::Status;
 
-/// Bytes of all requests that arrive or are passed on, but for those of brokers, which have as much again.
+/// The total bytes of requests that are being received or forwarded. Brokers and other peers each
+/// have a separate budget of this size.
 const BYTES_MAX: usize = 48 << 20;
-/// The same for one connection: a registration and some more.
+/// The request bytes allowed per connection: one maximum-size registration plus some headroom.
 const CONNECTION_BYTES_MAX: usize = 20 << 20;
-/// Beyond both limits, for small requests.
+/// Extra bytes above the total and per-connection limits, reserved for small requests.
 const SMALL_BYTES_MAX: usize = 16 << 20;
 
-/// The memory for requests: gives each its place.
+/// Creates the request budgets and returns a function that issues a permit for each request.
 pub(crate) fn room() -> impl Fn(Option<&Caller>) -> HeldRequest + Clone + Send + Sync + 'static {
     let requests = || Requests::new(BYTES_MAX, CONNECTION_BYTES_MAX, SMALL_BYTES_MAX);
     let (brokers, others) = (requests(), requests());
@@ -27,13 +29,13 @@ pub(crate) fn room() -> impl Fn(Option<&Caller>) -> HeldRequest + Clone + Send +
     }
 }
 
-/// Why a request gets no further.
+/// Converts an admission failure to the gRPC status that rejects the request.
 pub(crate) fn hindered(hindrance: Hindrance) -> Status {
     let (code, message) = match hindrance {
         Hindrance::TooManyBytes => {
             metrics::counter!("raftmq_requests_refused_total", "cause" => "request_bytes")
                 .increment(1);
-            let text = "this name server holds too many bytes of requests; try again in a moment";
+            let text = "name server memory limit for requests reached; retry with backoff";
             (Code::TooManyRequests, text.to_owned())
         }
         Hindrance::TooSlow(text) => (Code::RequestTimeout, text),

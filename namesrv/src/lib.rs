@@ -1,16 +1,23 @@
-//! The name server: tells clients which brokers serve a topic.
+//! The name server, which lets clients discover the brokers that serve a topic.
 //!
 //! ```text
 //! leaders of broker groups --Register--> RouteTable <--QueryRoute, QueryAssignment-- clients
 //! ```
 //!
-//! Invariants: nothing is stored; whatever is known was said by a leader within the last
-//! [`route_table::TTL_MAX`], so a name server that restarts is complete after one heartbeat of each
-//! group. Of two leaders of a group the one with the higher term is believed. Every number that
-//! strangers choose is bounded.
+//! [`NameServer`] serves gRPC and the RocketMQ remoting protocol. It handles route queries from the
+//! in-memory [`route_table::RouteTable`] and forwards other gRPC client requests to a broker. All
+//! Tokio tasks share the table behind a read-write lock.
 //!
-//! Not here: messages (clients get `NOT_IMPLEMENTED`), other name servers (they do not know of each
-//! other), access control: routes are for everybody, and with a CA only brokers register.
+//! # Invariants
+//!
+//! - Nothing is persisted. Every route was registered by a leader within the last
+//!   [`route_table::TTL_MAX`], so a restarted name server is up to date after one heartbeat from
+//!   each broker group.
+//! - If two nodes claim to lead the same group, the higher Raft term wins.
+//! - Every size and count that a remote peer controls is bounded.
+//!
+//! Name servers do not communicate with each other. Route queries are not authenticated. If a CA is
+//! configured, registration requires a broker certificate.
 
 mod answers;
 pub mod config;

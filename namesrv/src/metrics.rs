@@ -1,4 +1,4 @@
-//! What a name server tells about itself.
+//! Prometheus metrics of the name server.
 
 use raftmq_proto::remoting::codes;
 use raftmq_proto::v2::Code;
@@ -15,10 +15,10 @@ pub(crate) fn describe() {
     metrics::describe_gauge!(GROUPS, "Broker groups whose leader has registered.");
     metrics::describe_gauge!(
         TOPICS,
-        "Topics in all registered groups; one in two groups counts twice."
+        "Topics summed over all registered groups; a topic in two groups counts twice."
     );
-    metrics::describe_counter!(QUERIES, "Questions of clients, by call and status code.");
-    metrics::describe_counter!(REGISTRATIONS, "Heartbeats of leaders, by result.");
+    metrics::describe_counter!(QUERIES, "Client requests, by RPC and status code.");
+    metrics::describe_counter!(REGISTRATIONS, "Leader registrations (heartbeats), by result.");
 }
 
 pub(crate) fn table_size((groups, topics): (usize, usize)) {
@@ -30,7 +30,7 @@ pub(crate) fn query(rpc: &'static str, code: Code) {
     metrics::counter!(QUERIES, "rpc" => rpc, "code" => code.as_str_name()).increment(1);
 }
 
-/// Classic clients have numbers instead of names.
+/// Counts a remoting request, mapping its numeric request and response codes to label values.
 pub(crate) fn remoting_query(request: i32, answer: i32) {
     let rpc = match request {
         codes::GET_ROUTEINFO_BY_TOPIC => "remoting_topic_route",
@@ -46,7 +46,7 @@ pub(crate) fn remoting_query(request: i32, answer: i32) {
     metrics::counter!(QUERIES, "rpc" => rpc, "code" => code).increment(1);
 }
 
-/// A registration was refused because the caller has no certificate of a broker.
+/// Counts a registration that was rejected because the peer has no broker certificate.
 pub(crate) fn stranger_refused() {
     metrics::counter!(REGISTRATIONS, "result" => "refused_stranger").increment(1);
 }

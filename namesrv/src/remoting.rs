@@ -1,6 +1,6 @@
-//! Classic clients: they ask for routes over the remoting protocol.
+//! Serves route and topic queries over the RocketMQ remoting protocol.
 //!
-//! Not here: how a route looks to them (`raftmq_proto::remoting::route`).
+//! The JSON encoding of routes is in `raftmq_proto::remoting::route`.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -27,16 +27,17 @@ use crate::route_table::NoRoute;
 use crate::route_table::RouteTable;
 use crate::rpc::SharedTable;
 
-/// Bytes of a request: a name or two.
+/// The maximum size of a request, which contains only a few names.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
-/// Clients ask every 30 s, and close a connection that is silent for as long.
+/// The idle timeout of a connection. Clients poll every 30 s and close idle connections after the
+/// same timeout.
 const IDLE_MAX: Duration = Duration::from_secs(120);
-/// A client asks at once for what it connected for.
+/// The timeout for the first supported request, which clients send right after connecting.
 const FIRST_WITHIN: Duration = Duration::from_secs(10);
-/// How long a client may take to read an answer.
+/// The time that a client may take to read a response.
 const READ_WITHIN: Duration = Duration::from_secs(30);
 
-/// Answers classic clients until `stop`.
+/// Serves remoting connections until `stop` is cancelled.
 pub(crate) async fn serve(
     table: SharedTable,
     mut connections: impl Stream<Item = Connection> + Unpin,
@@ -48,7 +49,7 @@ pub(crate) async fn serve(
             let address = connection.caller().address;
             let answered = stop.run_until_cancelled(answer_all(&table, connection)).await;
             if let Some(Err(error)) = answered {
-                debug!(%error, %address, "the connection of a classic client ended");
+                debug!(%error, %address, "remoting connection closed with an error");
             }
         });
     }
@@ -72,7 +73,7 @@ async fn answer_all(table: &SharedTable, connection: Connection) -> io::Result<(
             table.read(|table, now| answer(table, &request, now))
         };
         if response.code != codes::REQUEST_CODE_NOT_SUPPORTED {
-            // A full port does not close it to make room.
+            // Protect the connection from eviction when the listener is at its connection limit.
             connection.get_ref().caller().keep_connection();
             asks_within = IDLE_MAX;
         }
@@ -102,7 +103,8 @@ fn lists_topics(request: &Frame) -> bool {
     is_known && request.foreign_namespace().is_none()
 }
 
-/// All topics, or those of a cluster, or those that the system needs for itself.
+/// Lists all topics, the topics of one cluster, or the system topics, depending on the request
+/// code.
 fn topics(groups: &[Listed], request: &Frame) -> Frame {
     let is_wanted = |(cluster, topic): &(&str, &str)| match request.code {
         codes::GET_TOPICS_BY_CLUSTER => *cluster == request.text("cluster"),
@@ -136,21 +138,23 @@ fn answer(table: &RouteTable, request: &Frame, now: Instant) -> Frame {
             }
         }
         codes::GET_BROKER_CLUSTER_INFO => with(route::clusters(&table.all_groups(now), standard)),
-        // Lines of `key=value`. There is nothing that these tools could set.
+        // The body consists of `key=value` lines. There are no settings that the admin tools could
+        // change.
         codes::GET_NAMESRV_CONFIG => {
             with(format!("version=RaftMQ {}\n", env!("CARGO_PKG_VERSION")).into())
         }
-        // Topics are forgotten when brokers no longer have them.
+        // No action is needed: a topic disappears once no broker registers it.
         codes::DELETE_TOPIC_IN_NAME_SERVER => request.response(codes::SUCCESS),
-        // Routes list the queues of all brokers in any case. `mqadmin deleteSubGroup` deletes such a value before it handles
-        // the dead letters.
+        // Routes always list the queues of all brokers, so this setting has no effect.
+        // `mqadmin deleteSubGroup` deletes the setting before it handles the dead-letter topic, so
+        // the request must succeed.
         codes::PUT_KV_CONFIG | codes::DELETE_KV_CONFIG
             if request.text("namespace") == "ORDER_TOPIC_CONFIG" =>
         {
             request.response(codes::SUCCESS)
         }
         codes::GET_KV_CONFIG | codes::GET_KV_LIST => {
-            request.refusal(codes::QUERY_NOT_FOUND, "name servers keep no values".to_owned())
+            request.refusal(codes::QUERY_NOT_FOUND, "KV configuration is not supported".to_owned())
         }
         code => request.refusal(codes::REQUEST_CODE_NOT_SUPPORTED, codes::not_served(code)),
     }
@@ -164,7 +168,8 @@ mod tests {
 
     use super::*;
 
-    /// The Dashboard gives them another name, with which it finds nothing.
+    /// The RocketMQ Dashboard displays system topics under a different name, with which its queries
+    /// for retry and dead-letter topics find nothing.
     #[test]
     fn retries_and_dead_letters_are_no_system_topics() {
         let (mut table, now) = (RouteTable::default(), Instant::now());

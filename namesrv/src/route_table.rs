@@ -1,12 +1,18 @@
-//! Who serves what: the latest word of each broker group's leader.
+//! The route table: the latest registration from the leader of each broker group.
 //!
-//! Invariants: a name belongs to the group id that registered it first, until no node reports with that id; of this
-//! group the registration with the highest (term, revision) is kept, and in one term only from one
-//! leader; a copy of its data that runs elsewhere gets no routes while the group itself reports; what
-//! was not renewed within its time to live is never handed out; the numbers of groups, members and topics
-//! are bounded, and the last to register makes room; all groups with one cluster name have one cluster id, or none yet.
+//! [`RouteTable`] is a plain data structure without locks, I/O or a clock; callers pass `now`.
 //!
-//! Not here: the clock (callers pass `now`), locks, gRPC, connections.
+//! # Invariants
+//!
+//! - A group name belongs to the group id that registered it first, until no node reports with that
+//!   id.
+//! - The registration with the highest (term, revision) wins, and each term has only one leader.
+//! - A copy of a group's data that runs at other addresses gets no routes while the original group
+//!   reports.
+//! - A route that was not renewed within its TTL is never returned.
+//! - The numbers of groups, members and topics are bounded. At the limit, the group that registered
+//!   last is evicted or rejected.
+//! - All groups with the same cluster name have the same cluster id, or none yet.
 
 use std::collections::BTreeMap;
 use std::collections::HashMap;
@@ -33,59 +39,66 @@ use raftmq_proto::v2::MessageQueue;
 use raftmq_proto::v2::Permission;
 use raftmq_proto::v2::Resource;
 
-/// Shortest time to live: below, a single late heartbeat would drop a healthy group.
+/// The minimum route TTL. With less, a single late heartbeat would expire a healthy group.
 pub const TTL_MIN: Duration = Duration::from_secs(1);
-/// Longest time to live: a group that is gone must not attract clients for more than a minute.
+/// The maximum route TTL, which bounds the time for which clients are routed to a dead group.
 pub const TTL_MAX: Duration = Duration::from_secs(60);
-/// Groups kept. A group is three machines or so: more than this is not one cluster.
+/// The maximum number of broker groups. At about three machines each, this exceeds any realistic
+/// cluster.
 pub const GROUPS_MAX: usize = 1_000;
-/// Members of a group: five voters, and room for learners.
+/// The maximum number of members per group: five voters plus learners.
 pub const MEMBERS_MAX: usize = 15;
-/// Topics kept that are not [`TOPICS_OWN`], over all groups: some 60 MB.
+/// The maximum number of topics across all groups, not counting the first [`TOPICS_OWN`] of each
+/// group. They take about 60 MB.
 pub const TOPICS_MAX: usize = 200_000;
-/// Topics that each group may have whatever others have.
+/// The number of topics that every group may register, regardless of other groups.
 pub const TOPICS_OWN: usize = 200;
-/// Bytes of a route or an assignment. Official clients for some languages take 4 MiB.
+/// The maximum encoded size of a route or assignment. Some official clients accept only 4 MiB.
 const ANSWER_BYTES_MAX: usize = 3 << 20;
-/// Groups that a leader is told of from which it may take over topics: it needs one that answers.
+/// The maximum number of groups returned to a leader as sources for metadata sync. The leader needs
+/// only one that responds.
 const UNLIKE_MAX: usize = 16;
-/// Queues of a topic in one group: each is a line of every route answer.
+/// The maximum number of queues per topic in one group. Each queue is an entry in every route
+/// response.
 pub const QUEUES_MAX: u32 = 1_024;
-/// How long a silent group keeps its name at least: longer than all its nodes take to restart.
+/// The minimum time for which a group that stopped reporting keeps its name. It exceeds the time
+/// that all its nodes need to restart.
 pub const NAME_KEPT: Duration = Duration::from_secs(30);
-/// How long operators are told of a silent group.
+/// The time for which a group that stopped reporting is remembered and listed as unreachable.
 const SILENCE_TOLD: Duration = Duration::from_secs(86_400);
-/// For this long after the first registration the older of two groups gets the name, whichever came
-/// first, and one that was refused before waits for the other: five heartbeats. A name server that restarts
-/// does not know who had it.
+/// The grace period (five heartbeats) after the first registration that the table receives.
+///
+/// A restarted name server does not know which group owned a name. During this period the older of
+/// two groups gets the name regardless of arrival order, and a previously rejected group must wait
+/// for the other group to register.
 pub const SETTLING: Duration = Duration::from_secs(10);
 
-/// All routes this name server knows.
+/// The routes of all broker groups that have registered with this name server.
 #[derive(Debug, Default)]
 pub struct RouteTable {
-    /// By name of the group, so that answers always list groups in the same order.
+    /// Routes by group name. The map is ordered so that responses list groups deterministically.
     groups: BTreeMap<String, Registered>,
-    /// Whose each name is. Outlives the route: a group without a leader keeps its name.
+    /// The owner of each group name. It outlives the route, so a leaderless group keeps its name.
     owners: HashMap<String, Owner>,
-    /// By cluster name: the first id that a group proposed for a cluster that had none.
+    /// The first proposed cluster id, by cluster name. Used only while the cluster has no id.
     proposed_ids: HashMap<String, u64>,
-    /// End of [`SETTLING`].
+    /// The end of [`SETTLING`], set by the first registration.
     settled: Option<Instant>,
 }
 
 #[derive(Debug)]
 struct Registered {
-    /// Without its topics.
+    /// The route, with its topics moved to `topics`.
     route: GroupRoute,
     topics: Arc<Topics>,
     expires: Instant,
 }
 
-/// The topics of a group. They never change, so that the table need not be locked while somebody lists them.
+/// The topics of a group. They are immutable, so they can be listed without holding the table lock.
 #[derive(Debug, Default)]
 struct Topics {
     all: Vec<RouteTopic>,
-    /// Position in `all` by name.
+    /// The index into `all`, by topic name.
     by_name: HashMap<String, usize>,
 }
 
@@ -102,16 +115,18 @@ impl Topics {
         self.by_name.get(name).map(|position| &self.all[*position])
     }
 
-    /// Whether the topic is there and, as its messages have an order, in no other group.
+    /// Returns whether the topic exists and is ordered (FIFO or compacted). An ordered topic exists
+    /// in only one group.
     fn has_ordered(&self, name: &str) -> bool {
         self.get(name).is_some_and(|it| route::is_ordered(&it.message_types, it.compacted))
     }
 }
 
-/// A group and its topics, to be read or copied when the table is no longer locked: there may be very many topics.
+/// A snapshot of a group's route. Its topics can be very many, so they are shared and can be read
+/// or copied after the table lock is released.
 #[derive(Debug)]
 pub struct Listed {
-    /// Without its topics.
+    /// The route, with its topics moved to `topics`.
     route: GroupRoute,
     topics: Arc<Topics>,
     expires_in_ms: u64,
@@ -119,7 +134,7 @@ pub struct Listed {
 }
 
 impl Listed {
-    /// The name of the cluster and of each topic.
+    /// Returns the cluster name and the topic name of each topic.
     pub fn topics(&self) -> impl Iterator<Item = (&str, &str)> {
         self.topics.all.iter().map(|topic| (self.route.cluster.as_str(), topic.name.as_str()))
     }
@@ -133,11 +148,14 @@ impl From<Listed> for ListedRoute {
     }
 }
 
-/// What a leader says of its group, made ready before the table is locked: there may be very many topics. Once it is taken,
-/// what it replaced, to be freed when the table is no longer locked.
+/// A leader's route, validated and indexed before the table is locked, because it can contain very
+/// many topics.
+///
+/// After a successful [`RouteTable::take`] it holds the replaced topics, so that they are freed
+/// outside the lock.
 #[derive(Debug)]
 pub struct Registration {
-    /// Without its topics.
+    /// The route, with its topics moved to `topics`.
     route: GroupRoute,
     topics: Arc<Topics>,
     checked: Result<(), Refusal>,
@@ -151,91 +169,94 @@ impl From<GroupRoute> for Registration {
     }
 }
 
-/// The group to which a name belongs.
+/// The group that owns a group name.
 #[derive(Debug)]
 struct Owner {
     group_id: u64,
     cluster: String,
-    /// 0: the group has not joined its cluster yet.
+    /// The cluster id, or 0 if the group has not joined its cluster yet.
     cluster_id: u64,
-    /// For people: its last leader.
+    /// A human-readable description of the group's last leader.
     leader: String,
-    /// Client addresses of its members.
+    /// The client addresses of the group's members.
     addresses: Vec<String>,
     heard: Instant,
-    /// When it registered first.
+    /// The time of the group's first registration.
     since: Instant,
-    /// Whether it is about to be removed.
+    /// Whether the group is being drained for removal.
     is_draining: bool,
-    /// What it had when its route expired.
+    /// The topics that the group had when its route expired.
     topics: Arc<Topics>,
-    /// The leader of another group that was refused, and when.
+    /// The leader of the last conflicting group that was rejected, and the time of the rejection.
     refused: Option<(String, Instant)>,
 }
 
-/// What a registration did.
+/// The effect of an accepted registration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Accepted {
-    /// The group is new, or its leader or members are not what they were.
+    /// The group is new, or its leader or members changed.
     Changed,
-    /// Only its topics are not what they were.
+    /// Only the topics changed.
     NewTopics,
-    /// Nothing new but the time.
+    /// Only the expiry time changed.
     Renewed,
 }
 
-/// Why a registration was not taken. The text goes back to the broker and into its log.
+/// The reason why a registration was rejected. The message is returned to the broker, which logs
+/// it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// The sender was deposed.
+    /// The sender is a deposed leader.
     OlderTerm {
         /// The sender's term.
         term: u64,
-        /// The term that is registered.
+        /// The registered term.
         known: u64,
-        /// Who leads in that term.
+        /// The leader of the registered term.
         leader_id: u64,
     },
-    /// Two nodes claim the same term; Raft rules that out, so something is set up wrongly.
+    /// Two nodes claim to lead the same term. Raft rules this out, so it indicates a
+    /// misconfiguration.
     OtherLeader {
-        /// The term both claim.
+        /// The term that both nodes claim.
         term: u64,
-        /// The node that was first.
+        /// The node that registered first.
         leader_id: u64,
     },
-    /// Overtaken by a later heartbeat of the same leader.
+    /// A later heartbeat from the same leader has already been registered.
     OlderRevision {
         /// The sender's revision.
         revision: u64,
-        /// The revision that is registered.
+        /// The registered revision.
         known: u64,
     },
-    /// The name belongs to another group; the names of their brokers would be the same, too.
+    /// The name belongs to another group. The broker names of the two groups would collide too.
     NameTaken {
         /// The name of both groups.
         group: String,
-        /// The last leader of the group that has the name.
+        /// The last leader of the group that owns the name.
         leader: String,
     },
-    /// The data of the group belongs to another cluster with the same name.
+    /// The group's data belongs to another cluster with the same name.
     OtherCluster {
         /// The name of both clusters.
         cluster: String,
         /// The sender's cluster id.
         cluster_id: u64,
-        /// The cluster id of the groups that are registered.
+        /// The cluster id of the registered groups.
         known: u64,
     },
-    /// The same group is registered at addresses of which the sender has none.
+    /// A group with the same id is registered and shares no address with the sender, so one of the
+    /// two runs on copied data.
     Copy {
-        /// Who is registered.
+        /// The leader of the registered group.
         leader: String,
     },
-    /// The route came without topics, and those of its term and revision are not known here.
+    /// The route omits its topics, and the table has none for this term and revision.
     NeedsTopics,
-    /// A bound is exceeded; both numbers are in the text.
+    /// A limit is exceeded. The message contains the value and the limit.
     TooMany(String),
-    /// The route contradicts itself.
+    /// The route is invalid or inconsistent.
     Malformed(String),
 }
 
@@ -243,61 +264,65 @@ impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Refusal::OlderTerm { term, known, leader_id } => {
-                write!(f, "term {term} is older than {known}, in which node {leader_id} leads")
+                write!(f, "term {term} is older than term {known}, led by node {leader_id}")
             }
             Refusal::OtherLeader { term, leader_id } => {
                 write!(
                     f,
-                    "in term {term} node {leader_id} already leads; are two clusters mixed up?"
+                    "node {leader_id} is already the leader of term {term}; check whether two \
+                     clusters are mixed up"
                 )
             }
             Refusal::OlderRevision { revision, known } => {
-                write!(f, "revision {revision} is older than {known} of the same leader")
+                write!(f, "revision {revision} is older than registered revision {known}")
             }
             Refusal::NameTaken { group, leader } => {
                 write!(
                     f,
-                    "the name {group} belongs to another group, led by {leader}. If both are needed, \
-                     create one of them anew under another name (`group`). If this one replaces the other, \
-                     stop every node of the other: the name is free {} s later",
+                    "the name {group} belongs to another group, led by {leader}; to keep both, \
+                     recreate one of them under a different name (`group`); to replace the other \
+                     group, stop all its nodes and wait {} s for the name to be released",
                     NAME_KEPT.as_secs()
                 )
             }
             Refusal::OtherCluster { cluster, cluster_id, known } => {
                 write!(
                     f,
-                    "the data of this broker group belongs to another cluster: its cluster id is {cluster_id:016x}, but \
-                     cluster {cluster} has the id {known:016x} at this name server. Correct `name_servers` or `cluster`, or \
-                     start the group with empty data directories to join this cluster. If the other cluster no longer \
+                    "the data of this broker group belongs to another cluster: its cluster id is \
+                     {cluster_id:016x}, but cluster {cluster} has id {known:016x} on this name \
+                     server; correct `name_servers` or `cluster`, or start the group with empty \
+                     data directories to join this cluster; if the other cluster no longer \
                      exists, restart the name servers"
                 )
             }
             Refusal::Copy { leader } => {
                 write!(
                     f,
-                    "this group runs elsewhere, led by {leader}: one of the two has a copy of the data. Stop the one \
-                     that is not needed; the other has the routes some seconds later"
+                    "this group is already running elsewhere, led by {leader}, so one of the two \
+                     uses a copy of the data; stop the unwanted group, and the other gets the \
+                     routes within seconds"
                 )
             }
-            Refusal::NeedsTopics => f.write_str("the topics of this revision are not known here"),
+            Refusal::NeedsTopics => f.write_str("the topics of this revision are not registered"),
             Refusal::TooMany(text) | Refusal::Malformed(text) => f.write_str(text),
         }
     }
 }
 
-/// Why there is no route to give.
+/// The reason why a topic has no route.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NoRoute {
-    /// No live group has the topic, or would make it.
+    /// No live group has the topic or would auto-create it.
     UnknownTopic,
-    /// There is no live group at all: nothing can be said about any topic.
+    /// No group is live, so it is unknown whether the topic exists.
     NoGroup,
-    /// The only group that has the topic no longer reports. Another one must not create it: its messages have an order.
+    /// The topic is ordered and its only group has stopped reporting. Creating it in another group
+    /// would break message ordering.
     Leaderless,
 }
 
 impl NoRoute {
-    /// What to tell a client that asked for this topic.
+    /// Returns the error message for a client that queried `topic`.
     pub(crate) fn text(&self, topic: &str) -> String {
         match self {
             Self::UnknownTopic => names::no_topic(topic),
@@ -308,12 +333,15 @@ impl NoRoute {
 }
 
 impl RouteTable {
-    /// Takes a leader's word until `now + ttl`, with `ttl` brought into [`TTL_MIN`]..=[`TTL_MAX`].
-    /// Without topics it costs the same however many there are.
+    /// Registers a leader's route until `now + ttl`, with `ttl` clamped to
+    /// [`TTL_MIN`]..=[`TTL_MAX`].
+    ///
+    /// The cost of a heartbeat without topics does not depend on the number of topics.
     ///
     /// # Errors
-    /// A [`Refusal`] when a better registration lives, or this one is malformed or too big. What
-    /// was registered before stays as it is.
+    /// Returns a [`Refusal`] if the route is stale, conflicts with another group, is malformed,
+    /// exceeds a limit, or omits topics that the table does not have. The existing registration is
+    /// left unchanged.
     pub fn register(
         &mut self,
         route: GroupRoute,
@@ -323,7 +351,8 @@ impl RouteTable {
         self.take(&mut route.into(), ttl, now)
     }
 
-    /// The same for a table that others wait for: `new` is made before it is locked, and freed after that.
+    /// Registers a route like [`Self::register`], but keeps the expensive work outside the table
+    /// lock. The caller builds `new` before locking and drops it after unlocking.
     ///
     /// # Errors
     /// See [`Self::register`].
@@ -372,7 +401,8 @@ impl RouteTable {
         Ok(accepted)
     }
 
-    /// Lets a group that has no leader keep its name. One of its members has reported, with the id of the group.
+    /// Extends a leaderless group's ownership of its name, if the reporting member has the owner's
+    /// group id.
     pub fn keep_name(&mut self, route: &GroupRoute, now: Instant) {
         let owner = self.owners.get_mut(&route.group);
         if let Some(owner) = owner.filter(|owner| owner.group_id == route.group_id) {
@@ -380,13 +410,15 @@ impl RouteTable {
         }
     }
 
-    /// The id that new groups of a cluster adopt: that of its groups, or else the first one that was proposed. 0: none.
+    /// Returns the id that new groups of `cluster` adopt: the id of its registered groups, or else
+    /// the first proposed id, or else 0.
     pub fn cluster_id(&self, cluster: &str, now: Instant) -> u64 {
         let registered = self.joined(cluster, now).next().map(|(_, owner)| owner.cluster_id);
         registered.or_else(|| self.proposed_ids.get(cluster).copied()).unwrap_or(0)
     }
 
-    /// Remembers the first id that is proposed for a cluster, so that groups that start at the same moment agree on one.
+    /// Records the first id proposed for a cluster, so that groups that start concurrently agree on
+    /// the same id.
     pub fn propose_cluster_id(&mut self, cluster: &str, cluster_id: u64) {
         if self.proposed_ids.len() >= GROUPS_MAX {
             self.proposed_ids.clear();
@@ -394,15 +426,15 @@ impl RouteTable {
         self.proposed_ids.entry(cluster.to_owned()).or_insert(cluster_id);
     }
 
-    /// The groups of a cluster that have a cluster id and have reported within [`SILENCE_TOLD`].
+    /// Returns the groups of `cluster` that have a cluster id and reported within [`SILENCE_TOLD`].
     fn joined(&self, cluster: &str, now: Instant) -> impl Iterator<Item = (&String, &Owner)> {
         self.owners.iter().filter(move |(_, owner)| {
             owner.cluster == cluster && owner.cluster_id != 0 && now < owner.heard + SILENCE_TOLD
         })
     }
 
-    /// Rejects a group whose data belongs to another cluster than that of the known groups. A silent group with the same name
-    /// does not count, because the new one may replace it.
+    /// Rejects a group whose cluster id differs from the id of the known groups. An expired group
+    /// with the same name is ignored, because the new group may be replacing it.
     fn check_cluster(&mut self, route: &GroupRoute, now: Instant) -> Result<(), Refusal> {
         let lives = self.groups.get(&route.group).is_some_and(|known| known.expires > now);
         let other =
@@ -420,14 +452,15 @@ impl RouteTable {
                 known,
             });
         }
-        // This name server has restarted, and a younger cluster registered before the one that it served until then.
+        // This name server restarted, and a younger cluster registered before the cluster that it
+        // served previously. Evict the younger cluster.
         self.owners.retain(|_, it| it.cluster != route.cluster || it.cluster_id != known);
         self.groups
             .retain(|_, it| it.route.cluster != route.cluster || it.route.cluster_id != known);
         Ok(())
     }
 
-    /// Refuses a group whose name belongs to another one, and a copy of one that lives.
+    /// Rejects a group whose name is owned by another group, or that is a copy of a live group.
     fn claim(&mut self, route: &GroupRoute, now: Instant) -> Result<(), Refusal> {
         let settled = *self.settled.get_or_insert(now + SETTLING);
         let lives = self.groups.get(&route.group).is_some_and(|known| known.expires > now);
@@ -479,14 +512,15 @@ impl RouteTable {
         self.owners.insert(route.group.clone(), owner);
     }
 
-    /// The queues of the topic named by `resource` in all groups that have it, sorted by group,
-    /// in each group the leader's first. When none has it, those it will have in the first group
-    /// that creates topics when they are sent to; nothing is noted here.
+    /// Returns the topic's queues in all groups that have it, sorted by group with the leader's
+    /// queues first.
     ///
-    /// Those of a group that is being drained can only be read, if another group has the topic.
+    /// If no group has the topic, returns the queues that it will have in the first group that
+    /// auto-creates topics, without modifying the table. The queues of a draining group are
+    /// read-only if a group that is not draining also has the topic.
     ///
     /// # Errors
-    /// [`NoRoute`] when no route exists.
+    /// Returns [`NoRoute`] if the topic has no route.
     pub fn message_queues(
         &self,
         resource: &Resource,
@@ -506,10 +540,10 @@ impl RouteTable {
         })
     }
 
-    /// What a member of a consumer group may receive from, sorted by group and node.
+    /// Returns the assignments that a consumer may receive from, sorted by group and node.
     ///
     /// # Errors
-    /// [`NoRoute`] when there is nothing.
+    /// Returns [`NoRoute`] if the topic has no route.
     pub fn assignments(
         &self,
         resource: &Resource,
@@ -523,11 +557,11 @@ impl RouteTable {
         })
     }
 
-    /// The groups that have the topic, each with how many queues it has there, for classic clients. Topics that they need
-    /// for themselves are everywhere.
+    /// Returns the groups that have `topic`, each with its queue count, for remoting clients.
+    /// Topics that these clients use internally, such as retry topics, are reported in every group.
     ///
     /// # Errors
-    /// [`NoRoute`] when no route exists.
+    /// Returns [`NoRoute`] if the topic has no route.
     pub fn groups(&self, topic: &str, now: Instant) -> Result<Vec<(&GroupRoute, u32)>, NoRoute> {
         let cluster = topic.strip_suffix(names::REPLY_TOPIC_SUFFIX);
         let is_here = |name| self.live(now).any(|known| known.route.cluster == name);
@@ -539,15 +573,16 @@ impl RouteTable {
         self.collect(topic, now, |group, topic| vec![(group, topic.queue_count)])
     }
 
-    /// All groups.
+    /// Returns all live groups.
     pub fn all_groups(&self, now: Instant) -> Vec<&GroupRoute> {
         self.live(now).map(|known| &known.route).collect()
     }
 
-    /// Client addresses of the leaders of all groups that have the topic, sorted by group.
+    /// Returns the client addresses of the leaders of all groups that have the topic, sorted by
+    /// group.
     ///
     /// # Errors
-    /// [`NoRoute`] when no route exists.
+    /// Returns [`NoRoute`] if the topic has no route.
     pub fn leaders(&self, resource: &Resource, now: Instant) -> Result<Vec<String>, NoRoute> {
         self.collect(&names::of(resource), now, |group, _| {
             let leads = |member: &&RouteMember| member.node_id == group.leader_id;
@@ -556,21 +591,24 @@ impl RouteTable {
         })
     }
 
-    /// Client addresses of the members of each group that has the topic, the leader's first.
+    /// Returns the members' client addresses for each group that has the topic, leader first.
     ///
     /// # Errors
-    /// [`NoRoute`] when no route exists.
+    /// Returns [`NoRoute`] if the topic has no route.
     pub fn members(&self, resource: &Resource, now: Instant) -> Result<Vec<Vec<String>>, NoRoute> {
         self.collect(&names::of(resource), now, |group, _| vec![addresses(group)])
     }
 
-    /// Client addresses of the nodes of each group, the leader's first.
+    /// Returns the members' client addresses for each live group, leader first.
     pub fn all_members(&self, now: Instant) -> Vec<Vec<String>> {
         self.live(now).map(|known| addresses(&known.route)).collect()
     }
 
-    /// Groups of a cluster, for each other. When the only group that has an ordered topic may have failed, it is listed without
-    /// a leader: the topic must not be created elsewhere.
+    /// Returns the groups of a cluster that match the request, so that groups can discover each
+    /// other.
+    ///
+    /// If the only group with the requested ordered topic is unreachable, it is listed without a
+    /// leader, so that the topic is not created elsewhere.
     pub fn cluster(&self, asked: &ListClusterRequest, now: Instant) -> Vec<BrokerGroup> {
         let wanted = |known: &&Registered| {
             known.route.cluster == asked.cluster
@@ -601,7 +639,7 @@ impl RouteTable {
         groups
     }
 
-    /// Everything that lives at `now`, sorted by group.
+    /// Returns a snapshot of every route that is live at `now`, sorted by group.
     pub fn list(&self, now: Instant) -> Vec<Listed> {
         let refused = |group: &str| {
             let (leader, at) = self.owners.get(group)?.refused.as_ref()?;
@@ -617,14 +655,14 @@ impl RouteTable {
             .collect()
     }
 
-    /// Names of the groups that may have failed, sorted.
+    /// Returns the sorted names of the groups that stopped reporting and may have failed.
     pub fn silent_groups(&self, now: Instant) -> Vec<String> {
         let mut names: Vec<_> = self.silent(now).map(|(name, _)| name.clone()).collect();
         names.sort();
         names
     }
 
-    /// Groups that may have failed: they no longer report, and were not being drained.
+    /// Returns the groups that may have failed: they stopped reporting and were not draining.
     fn silent(&self, now: Instant) -> impl Iterator<Item = (&String, &Owner)> {
         self.owners.iter().filter(move |(name, owner)| {
             let is_live = self.groups.get(*name).is_some_and(|known| known.expires > now);
@@ -632,7 +670,7 @@ impl RouteTable {
         })
     }
 
-    /// Forgets the routes of groups that are no longer alive, and returns their names.
+    /// Removes expired routes and returns the names of their groups.
     pub fn expire(&mut self, now: Instant) -> Vec<String> {
         let expired = self.groups.extract_if(.., |_, known| known.expires <= now);
         let mut names = Vec::new();
@@ -648,7 +686,7 @@ impl RouteTable {
         names
     }
 
-    /// Groups that may have failed and have this topic, whose messages have an order.
+    /// Returns the unreachable groups that have `topic` as an ordered topic.
     fn leaderless(&self, topic: &str, now: Instant) -> impl Iterator<Item = (&String, &Owner)> {
         self.silent(now).filter(move |(name, owner)| {
             let topics = self.groups.get(*name).map_or(&owner.topics, |known| &known.topics);
@@ -656,7 +694,8 @@ impl RouteTable {
         })
     }
 
-    /// Groups and topics in memory, expired ones included until [`RouteTable::expire`].
+    /// Returns the numbers of groups and topics in memory. Expired routes are counted until
+    /// [`RouteTable::expire`] removes them.
     pub fn size(&self) -> (usize, usize) {
         (self.groups.len(), self.groups.values().map(|known| known.topics.all.len()).sum())
     }
@@ -665,12 +704,12 @@ impl RouteTable {
         self.groups.values().filter(move |known| known.expires > now)
     }
 
-    /// The groups that have the topic.
+    /// Returns the live groups that have `topic`.
     fn having(&self, topic: &str, now: Instant) -> impl Iterator<Item = &Registered> {
         self.live(now).filter(move |known| known.topics.get(topic).is_some())
     }
 
-    /// Bytes that each group which has the topic may take of an answer.
+    /// Returns the number of response bytes available to each group that has `topic`.
     fn room(&self, topic: &str, now: Instant) -> usize {
         ANSWER_BYTES_MAX / self.having(topic, now).count().max(1)
     }
@@ -709,7 +748,8 @@ impl RouteTable {
         }
     }
 
-    /// Forgets groups that came after this one if there are too many, or too many topics.
+    /// Evicts groups that first registered after `route` did, until the group and topic limits
+    /// allow the registration. Rejects the registration if that is not enough.
     fn make_room(
         &mut self,
         route: &GroupRoute,
@@ -733,12 +773,13 @@ impl RouteTable {
             match last {
                 Some((last, name)) if last > since(&route.group) => self.groups.remove(&name),
                 _ if is_full => {
-                    let text = format!("{GROUPS_MAX} groups are registered already");
+                    let text = format!("group limit reached ({GROUPS_MAX} groups)");
                     return Err(Refusal::TooMany(text));
                 }
                 _ => {
                     return Err(Refusal::TooMany(format!(
-                        "{topic_count} topics are too many beside {topics} of groups that came first"
+                        "topic limit exceeded: cannot add {topic_count} topics to the {topics} of \
+                         groups that registered earlier"
                     )));
                 }
             };
@@ -746,38 +787,39 @@ impl RouteTable {
     }
 }
 
-/// Whether a group may have topics, consumer groups or users that another one with the version `own` lacks.
+/// Returns whether a group at version `other` may have metadata that a group at version `own`
+/// lacks.
 fn has_news(other: Option<DefinitionsVersion>, own: DefinitionsVersion) -> bool {
     other.is_some_and(|other| other.hash != own.hash && other.newest_ms >= own.newest_ms)
 }
 
-/// As many lines of an answer as have room in it, and at least one.
+/// Returns as many leading items as fit in `room` bytes, and always at least one.
 fn within<T: Message>(room: usize, lines: impl IntoIterator<Item = T>) -> Vec<T> {
     let mut bytes = 0;
     let fits = lines.into_iter().take_while(|line| {
         let is_first = bytes == 0;
-        // With the number and the length of its field.
+        // Allow 8 bytes for the protobuf tag and length prefix.
         bytes += line.encoded_len() + 8;
         is_first || bytes <= room
     });
     fits.collect()
 }
 
-/// Client addresses of all nodes, the leader's first.
+/// Returns the client addresses of all members, leader first.
 fn addresses(route: &GroupRoute) -> Vec<String> {
     let mut members: Vec<&RouteMember> = route.members.iter().collect();
     members.sort_by_key(|member| (member.node_id != route.leader_id, member.node_id));
     members.into_iter().map(|member| member.client_address.clone()).collect()
 }
 
-/// How people find the leader of a group.
+/// Describes the group's leader for error messages and listings.
 fn leader(route: &GroupRoute) -> String {
     let member = route.members.iter().find(|member| member.node_id == route.leader_id);
     let address = member.map_or("an unknown address", |member| &member.client_address);
     format!("node {} at {address}, cluster {}", route.leader_id, route.cluster)
 }
 
-/// Which of two registrations of a group is to be believed.
+/// Checks that the registration `new` may replace `known`, by term, leader and revision.
 fn compare(new: &GroupRoute, known: &GroupRoute) -> Result<(), Refusal> {
     if new.term < known.term {
         return Err(Refusal::OlderTerm {
@@ -787,7 +829,7 @@ fn compare(new: &GroupRoute, known: &GroupRoute) -> Result<(), Refusal> {
         });
     }
     if new.term > known.term.saturating_add(TERM_STEP_MAX) {
-        let text = format!("term {} is not believed after term {}", new.term, known.term);
+        let text = format!("term {} is implausibly far ahead of term {}", new.term, known.term);
         return Err(Refusal::Malformed(text));
     }
     if new.term > known.term {
@@ -804,11 +846,11 @@ fn compare(new: &GroupRoute, known: &GroupRoute) -> Result<(), Refusal> {
 
 fn check_members(route: &GroupRoute) -> Result<(), Refusal> {
     if route.group.is_empty() || route.cluster.is_empty() {
-        return Err(Refusal::Malformed("the group or the cluster has no name".to_owned()));
+        return Err(Refusal::Malformed("the group or cluster name is empty".to_owned()));
     }
     if route.members.len() > MEMBERS_MAX {
         return Err(Refusal::TooMany(format!(
-            "{} members are more than {MEMBERS_MAX}",
+            "the group has {} members; the limit is {MEMBERS_MAX}",
             route.members.len()
         )));
     }
@@ -818,7 +860,7 @@ fn check_members(route: &GroupRoute) -> Result<(), Refusal> {
             route.leader_id
         )));
     }
-    // Clients cannot do anything with an address they cannot parse.
+    // An address that clients cannot parse is useless to them.
     match route.members.iter().find(|member| route::endpoints(&member.client_address).is_none()) {
         Some(member) => Err(Refusal::Malformed(format!(
             "the client address {:?} of node {} is not host:port",
@@ -833,7 +875,7 @@ fn check_topics(topics: &[RouteTopic]) -> Result<(), Refusal> {
         names::topic(&topic.name).map_err(|error| Refusal::Malformed(error.to_string()))?;
         if topic.queue_count > QUEUES_MAX {
             return Err(Refusal::TooMany(format!(
-                "{} queues of topic {} are more than {QUEUES_MAX}",
+                "{} queues in topic {} exceed the limit of {QUEUES_MAX}",
                 topic.queue_count, topic.name
             )));
         }

@@ -1,3 +1,5 @@
+//! Unit tests of the route table.
+
 use raftmq_proto::raftmq::RouteMember;
 
 use raftmq_proto::route::Shape;
@@ -7,7 +9,7 @@ use super::*;
 
 const TTL: Duration = Duration::from_secs(10);
 
-/// Three nodes with one topic `demo` of four queues.
+/// Returns the route of a three-node group with one topic, `demo`, that has four queues.
 fn group(name: &str, term: u64, leader_id: u64, revision: u64) -> GroupRoute {
     let member = |node_id: u64| RouteMember {
         node_id,
@@ -28,7 +30,7 @@ fn group(name: &str, term: u64, leader_id: u64, revision: u64) -> GroupRoute {
     }
 }
 
-/// What its leader says every 2 s.
+/// Returns the heartbeat without topics that the leader of group `a` sends every 2 s.
 fn heartbeat(term: u64, leader_id: u64, revision: u64) -> GroupRoute {
     GroupRoute { topics: vec![], without_topics: true, ..group("a", term, leader_id, revision) }
 }
@@ -52,7 +54,7 @@ fn the_higher_term_wins_and_a_deposed_leader_is_refused() {
     assert_eq!(table.register(group("a", 3, 1, 50), TTL, now), Ok(Accepted::Changed));
     assert_eq!(table.register(group("a", 4, 2, 10), TTL, now), Ok(Accepted::Changed));
     let refusal = table.register(group("a", 3, 1, 99), TTL, now).unwrap_err();
-    assert_eq!(refusal.to_string(), "term 3 is older than 4, in which node 2 leads");
+    assert_eq!(refusal.to_string(), "term 3 is older than term 4, led by node 2");
     assert_eq!(first_broker(&table, now).as_deref(), Some("a-2"));
 }
 
@@ -85,8 +87,8 @@ fn a_heartbeat_that_was_overtaken_changes_nothing() {
     let refusal = table.register(group("a", 3, 1, 6), TTL, now + TTL / 2).unwrap_err();
     assert_eq!(refusal, Refusal::OlderRevision { revision: 6, known: 7 });
     assert_eq!(table.size(), (1, 2));
-    // It does not prolong the life of the newer one either: a leader whose revision has fallen
-    // back is believed again after one time to live.
+    // The stale heartbeat does not renew the route either, so a leader whose revision went
+    // backwards is accepted again after one TTL.
     assert_eq!(table.register(group("a", 3, 1, 6), TTL, now + TTL), Ok(Accepted::Changed));
 }
 
@@ -115,7 +117,7 @@ fn a_heartbeat_without_topics_keeps_those_of_its_term_and_revision() {
     table.register(group("a", 3, 1, 7), TTL, now).unwrap();
     assert_eq!(table.register(heartbeat(3, 1, 7), TTL, now), Ok(Accepted::Renewed));
 
-    // Members change without topics.
+    // A heartbeat without topics can change the members.
     let mut smaller = heartbeat(3, 1, 7);
     smaller.members.pop();
     let members = smaller.members.clone();
@@ -132,7 +134,7 @@ fn a_heartbeat_without_topics_keeps_those_of_its_term_and_revision() {
     assert!(matches!(refusal, Refusal::NameTaken { .. }), "{refusal}");
     let refusal = table.register(heartbeat(2, 2, 7), TTL, later).unwrap_err();
     assert_eq!(refusal, Refusal::OlderTerm { term: 2, known: 3, leader_id: 1 });
-    assert_eq!(listed(&table, later), known, "what is refused changes nothing");
+    assert_eq!(listed(&table, later), known, "a rejected registration must change nothing");
     assert_eq!(table.register(heartbeat(3, 1, 7), TTL, later + TTL), needs_topics);
 }
 
@@ -170,7 +172,7 @@ fn a_topic_is_merged_over_all_groups_that_have_it() {
         table.register(route, TTL, now).unwrap();
     }
     let queues = table.message_queues(&demo(), Shape::OneAddress, now).unwrap();
-    // The leader's four and one of each follower, for both groups.
+    // Each of the two groups has four queues on its leader and one on each follower.
     assert_eq!(queues.len(), 12);
     assert!(queues.iter().all(|queue| queue.topic == Some(demo())));
     let assignments = table.assignments(&demo(), Shape::OneAddress, now).unwrap();
@@ -208,15 +210,15 @@ fn an_unknown_topic_is_where_it_would_be_created() {
     assert_eq!((queues.len(), of_leader.count()), (10, 8));
     assert!(queues.iter().all(|queue| queue.accept_message_types == [1]));
     assert_eq!(table.assignments(&resource("new"), Shape::OneAddress, now).unwrap().len(), 3);
-    assert_eq!(table.size(), size, "nothing is kept");
+    assert_eq!(table.size(), size, "a query must not modify the table");
 
-    // What a group has is not made up, and neither are topics that only the broker creates.
+    // No route is synthesized for existing topics or for topics that only the broker creates.
     let demo = table.message_queues(&demo(), Shape::OneAddress, now).unwrap();
     assert_eq!(demo.len(), 3 * 6);
     let dead_letters = table.message_queues(&resource("%DLQ%g"), Shape::OneAddress, now);
     assert_eq!(dead_letters, Err(NoRoute::UnknownTopic));
     assert_eq!(table.groups("%DLQ%g", now), Err(NoRoute::UnknownTopic));
-    // Consumers send there what failed.
+    // Retry topics always have a route, because consumers send failed messages to them.
     assert_eq!(table.groups("%RETRY%g", now).unwrap().len(), 3);
     let later = now + TTL;
     table.register(group("a", 1, 1, 1), TTL, later).unwrap();
@@ -238,7 +240,8 @@ fn an_ordered_topic_is_not_created_elsewhere_while_its_group_has_no_leader() {
     assert_eq!(ask(&table), Err(NoRoute::Leaderless));
     assert_eq!(table.expire(later), ["a"]);
     assert_eq!(ask(&table), Err(NoRoute::Leaderless));
-    // Operators create topics without asking for a route.
+    // Admin requests create topics without a route query, so the cluster listing must report the
+    // group too.
     let having = |table: &RouteTable, cluster: &str| {
         let (cluster, ordered_topic) = (cluster.to_owned(), "orders".to_owned());
         let asked = ListClusterRequest { cluster, ordered_topic, ..ListClusterRequest::default() };
@@ -289,7 +292,7 @@ fn a_group_hears_of_those_that_have_what_it_lacks() {
     assert!(names("other", None).is_empty());
 }
 
-/// A group of the same name that was created later, at other addresses.
+/// Returns a younger group that is also named `a` but runs at other addresses.
 fn namesake(term: u64) -> GroupRoute {
     let mut route = GroupRoute { group_id: 9, ..group("a", term, 1, 1) };
     for member in &mut route.members {
@@ -307,8 +310,8 @@ fn a_name_stays_with_the_group_that_had_it_first() {
     assert_eq!(table.list(now)[0].refused, "node 1 at other-1:8081, cluster DefaultCluster");
     let settled = now + SETTLING;
     table.register(group("a", 1, 1, 1), TTL, settled).unwrap();
-    assert_eq!(table.list(settled)[0].refused, "", "it has given up");
-    // Not even when its route has expired: it may be without a leader.
+    assert_eq!(table.list(settled)[0].refused, "", "the conflict must no longer be listed");
+    // The owner keeps the name after its route expires, because it may only be leaderless.
     let later = settled + TTL;
     table.expire(later);
     assert!(table.register(namesake(5), TTL, later).is_err());
@@ -325,17 +328,17 @@ fn a_copy_of_a_group_gets_no_routes_while_the_group_lives() {
     let mut moves = group("a", 2, 1, 1);
     moves.members[0].client_address = "other-1:8081".to_owned();
     assert_eq!(table.register(moves, TTL, now), Ok(Accepted::Changed));
-    assert_eq!(table.register(copy, TTL, now + TTL), Ok(Accepted::Changed), "all have moved");
+    assert_eq!(table.register(copy, TTL, now + TTL), Ok(Accepted::Changed), "all nodes moved");
 }
 
 #[test]
 fn a_name_is_free_when_its_group_is_gone() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     table.register(group("a", 1, 1, 1), TTL, now).unwrap();
-    assert!(table.register(namesake(5), TTL, now + TTL).is_err(), "it may restart");
+    assert!(table.register(namesake(5), TTL, now + TTL).is_err(), "the owner may be restarting");
     table.keep_name(&group("a", 0, 0, 1), now + TTL);
-    assert!(table.register(namesake(5), TTL, now + NAME_KEPT).is_err(), "it only lacks a leader");
-    // Nodes with another group id do not keep the name for it.
+    assert!(table.register(namesake(5), TTL, now + NAME_KEPT).is_err(), "the owner still reports");
+    // Reports with another group id do not extend the ownership.
     table.keep_name(&namesake(0), now + NAME_KEPT);
     assert_eq!(table.register(namesake(5), TTL, now + TTL + NAME_KEPT), Ok(Accepted::Changed));
 }
@@ -357,11 +360,11 @@ fn after_a_restart_the_older_group_gets_the_name_whoever_comes_first() {
     assert_eq!(table.register(group("a", 1, 1, 1), TTL, now), Ok(Accepted::Changed));
     assert!(table.register(namesake(5), TTL, now).is_err());
 
-    // One that was refused before the restart does not even get it until then.
+    // A group that was rejected before the restart must wait for the grace period to end.
     let mut table = RouteTable::default();
     let refused = GroupRoute { was_refused: true, ..namesake(5) };
     assert!(table.register(refused.clone(), TTL, now).is_err());
-    assert_eq!(table.register(refused, TTL, now + SETTLING), Ok(Accepted::Changed), "it is alone");
+    assert_eq!(table.register(refused, TTL, now + SETTLING), Ok(Accepted::Changed), "no conflict");
 
     let mut table = RouteTable::default();
     table.register(namesake(5), TTL, now).unwrap();
@@ -397,7 +400,7 @@ fn groups_that_start_together_get_the_first_proposed_cluster_id() {
         assert_eq!(table.cluster_id("DefaultCluster", now), 9);
     }
     table.register(of_cluster("a", 7), TTL, now).unwrap();
-    assert_eq!(table.cluster_id("DefaultCluster", now), 7, "a proposal rejects no group");
+    assert_eq!(table.cluster_id("DefaultCluster", now), 7, "a registered id overrides a proposal");
 }
 
 #[test]
@@ -418,7 +421,7 @@ fn what_makes_no_sense_is_refused() {
         change(&mut route);
         table.register(route, TTL, now).unwrap_err().to_string()
     };
-    assert_eq!(refuse(|route| route.group.clear()), "the group or the cluster has no name");
+    assert_eq!(refuse(|route| route.group.clear()), "the group or cluster name is empty");
     assert_eq!(refuse(|route| route.leader_id = 9), "the leader, node 9, is not among the members");
     assert_eq!(
         refuse(|route| route.members[1].client_address = "nowhere".to_owned()),
@@ -430,11 +433,11 @@ fn what_makes_no_sense_is_refused() {
     );
     assert_eq!(
         refuse(|route| route.topics[0].queue_count = 1_025),
-        "1025 queues of topic demo are more than 1024"
+        "1025 queues in topic demo exceed the limit of 1024"
     );
     assert_eq!(
         refuse(|route| route.members = vec![RouteMember::default(); 16]),
-        "16 members are more than 15"
+        "the group has 16 members; the limit is 15"
     );
     assert_eq!(table.size(), (0, 0));
 }
@@ -453,13 +456,14 @@ fn who_came_last_makes_room_and_everybody_has_some() {
     let later = later + Duration::from_secs(1);
     table.register(with_topics("small", TOPICS_OWN), TTL, later).unwrap();
     let refusal = table.register(with_topics("late", TOPICS_OWN + 1), TTL, later).unwrap_err();
-    let expected = "201 topics are too many beside 200000 of groups that came first";
+    let expected = "topic limit exceeded: cannot add 201 topics to the 200000 of groups that \
+                    registered earlier";
     assert_eq!(refusal.to_string(), expected);
     let grown = GroupRoute { revision: 2, ..with_topics("first", TOPICS_OWN + 1) };
     assert_eq!(table.register(grown, TTL, later), Ok(Accepted::NewTopics));
-    assert_eq!(table.size(), (2, 2 * TOPICS_OWN + 1), "the greedy one has gone");
+    assert_eq!(table.size(), (2, 2 * TOPICS_OWN + 1), "the greedy group must be evicted");
 
-    // A name takes memory each time that it is said.
+    // Duplicate topic names use memory, so each occurrence counts against the limit.
     let mut table = RouteTable::default();
     let topics = vec![topic("same"); TOPICS_MAX + TOPICS_OWN];
     table.register(GroupRoute { topics, ..group("greedy", 1, 1, 1) }, TTL, now).unwrap();
@@ -470,7 +474,7 @@ fn who_came_last_makes_room_and_everybody_has_some() {
         table.register(group(&format!("g{number}"), 1, 1, 1), TTL, now).unwrap();
     }
     let refusal = table.register(group("one-more", 1, 1, 1), TTL, now).unwrap_err();
-    assert_eq!(refusal.to_string(), "1000 groups are registered already");
+    assert_eq!(refusal.to_string(), "group limit reached (1000 groups)");
     assert_eq!(table.register(group("g7", 2, 1, 1), TTL, now), Ok(Accepted::Changed));
 }
 
@@ -479,7 +483,10 @@ fn a_term_is_believed_in_steps() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     table.register(group("a", 3, 1, 1), TTL, now).unwrap();
     let refusal = table.register(group("a", u64::MAX, 2, 1), TTL, now).unwrap_err();
-    assert_eq!(refusal.to_string(), format!("term {} is not believed after term 3", u64::MAX));
+    assert_eq!(
+        refusal.to_string(),
+        format!("term {} is implausibly far ahead of term 3", u64::MAX)
+    );
     assert_eq!(table.register(group("a", 4, 1, 1), TTL, now), Ok(Accepted::Changed));
 }
 

@@ -1,4 +1,5 @@
-//! The services of the client port: decode, ask the route table or a broker, encode.
+//! The gRPC services of the client port. Each handler either uses the route table or forwards the
+//! request to a broker.
 
 mod messaging;
 mod registry;
@@ -20,10 +21,10 @@ pub(crate) use messaging::Messaging;
 pub(crate) use registry::Registry;
 pub(crate) use relay::Relay;
 
-/// Who goes through all topics: one at a time, so that processors and memory are left for others.
+/// Allows only one listing of all topics at a time, to leave CPU and memory for other requests.
 static LISTING: Semaphore = Semaphore::const_new(1);
 
-/// The route table as the services share it, and the room for their answers.
+/// The route table and the response budget, shared by all services.
 #[derive(Clone, Default)]
 pub(crate) struct SharedTable {
     table: Arc<RwLock<RouteTable>>,
@@ -35,15 +36,16 @@ impl SharedTable {
         question(&self.table.read(), Instant::now())
     }
 
-    /// Makes an answer of all groups and their topics, while others use the table.
+    /// Builds a response from all groups and their topics on a blocking thread, without holding the
+    /// table lock.
     ///
     /// # Errors
-    /// `make` panicked, or the process ends.
+    /// Fails if `make` panics or the runtime is shutting down.
     pub(crate) async fn list<T: Send + 'static>(
         &self,
         make: impl FnOnce(Vec<Listed>) -> T + Send + 'static,
     ) -> io::Result<T> {
-        // An error means that the semaphore was closed, which nobody does.
+        // Acquiring fails only if the semaphore is closed, which never happens.
         let turn = LISTING.acquire().await;
         let groups = self.read(RouteTable::list);
         let making = tokio::task::spawn_blocking(move || {
@@ -53,7 +55,7 @@ impl SharedTable {
         Ok(making.await?)
     }
 
-    /// Also keeps the size metrics true.
+    /// Runs `change` under the write lock and updates the table size gauges.
     pub(crate) fn write<T>(&self, change: impl FnOnce(&mut RouteTable, Instant) -> T) -> T {
         let mut table = self.table.write();
         let result = change(&mut table, Instant::now());

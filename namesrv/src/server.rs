@@ -1,4 +1,4 @@
-//! Wiring: binds the ports, starts the tasks, stops them in order.
+//! Name server startup and shutdown: binds the listeners and runs the server tasks.
 
 use std::io;
 use std::net::SocketAddr;
@@ -39,28 +39,33 @@ use crate::rpc::Registry;
 use crate::rpc::Relay;
 use crate::rpc::SharedTable;
 
-/// A message of 4 MiB with its properties, for a broker. All other requests of clients are a name or two.
+/// The maximum size of a client request: a 4 MiB message with its properties, to be forwarded to a
+/// broker. Other client requests contain only a few names.
 const REQUEST_BYTES_MAX: usize = 5 << 20;
-/// All topics of a group: some 100,000 with names of ordinary length.
+/// The maximum size of a registration, enough for about 100,000 topics with typical names.
 const REGISTER_BYTES_MAX: usize = 16 << 20;
-/// Bytes of a question about health or the API: names of services.
+/// The maximum size of a health or reflection request, which contains only service names.
 const QUESTION_BYTES_MAX: usize = 4 << 10;
-/// Answers: a client that is told more queues than this cannot be helped.
+/// The maximum size of a response. No client could use a larger route.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
-/// Calls under way on one connection; each is answered from memory at once.
+/// The maximum number of concurrent HTTP/2 streams per connection. Route queries are served from
+/// memory and complete immediately.
 const STREAMS_MAX: u32 = 1_024;
-/// Header bytes of one call; credentials and tokens fit in a fraction.
+/// The maximum header size of a request. Credentials and tokens need only a fraction of it.
 const HEADER_BYTES_MAX: u32 = 16 << 10;
-/// How often a silent client is asked whether it is there, and how long it has to answer.
+/// The HTTP/2 keepalive ping interval and timeout.
 const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(20));
-/// How often expired routes are dropped. Queries do not depend on it: they look at the time.
+/// The interval at which expired routes are removed. Queries check the expiry time themselves and
+/// do not depend on it.
 const EXPIRE_INTERVAL: Duration = Duration::from_secs(1);
-/// Classic clients that wait to be served, which takes a moment.
+/// The maximum number of accepted remoting connections that wait for a handler task.
 const CLASSIC_WAITING_MAX: usize = 64;
-/// How long a stop waits for calls under way; only a health watch lasts longer than a moment.
+/// The time for which shutdown waits for in-flight requests. Only streams, such as health watches,
+/// last that long.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A running name server. Dropping it stops it at once, [`NameServer::shutdown`] in order.
+/// A running name server. Dropping it aborts its tasks; [`NameServer::shutdown`] stops it
+/// gracefully.
 pub struct NameServer {
     client_address: SocketAddr,
     http_address: SocketAddr,
@@ -69,36 +74,39 @@ pub struct NameServer {
     tasks: JoinSet<()>,
 }
 
-/// Why a name server did not start.
+/// An error that prevented the name server from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The certificate of the client port is missing or unusable.
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// A port could not be bound.
-    #[error("could not listen on {address} for {purpose}: {source}")]
+    #[error("failed to listen on {address} for {purpose}: {source}")]
     Bind {
-        /// What was configured.
+        /// The configured address.
         address: String,
-        /// `clients` or `metrics and probes`.
+        /// The purpose of the port: `clients`, `remoting clients` or `metrics and probes`.
         purpose: &'static str,
-        /// What the system says.
+        /// The operating system error.
         source: io::Error,
     },
-    /// The descriptors for gRPC reflection do not decode: a broken build.
-    #[error("could not set up gRPC reflection: {0}")]
+    /// The descriptors for gRPC reflection cannot be decoded, which indicates a broken build.
+    #[error("failed to set up gRPC reflection: {0}")]
     Reflection(#[from] tonic_reflection::server::Error),
 }
 
-/// How often [`NameServer::ready`] looks.
+/// The polling interval of [`NameServer::ready`].
 const READY_INTERVAL: Duration = Duration::from_millis(10);
 
 impl NameServer {
-    /// Binds both ports and serves on them. `metrics` is what `/metrics` renders: the process has
-    /// one recorder, which its binary installs.
+    /// Binds the configured ports and starts serving.
+    ///
+    /// `/metrics` renders `metrics`, the handle of the process-wide recorder that the binary
+    /// installs.
     ///
     /// # Errors
-    /// [`StartError`]; nothing keeps running.
+    /// Returns [`StartError`] if the TLS files cannot be loaded, a port cannot be bound, or gRPC
+    /// reflection cannot be set up. No task is left running.
     pub async fn start(config: Config, metrics: PrometheusHandle) -> Result<Self, StartError> {
         metrics::describe();
         let tls = config.tls.load(&config.tls_names, config.plaintext)?;
@@ -109,14 +117,14 @@ impl NameServer {
             .await
             .map_err(bind_error(&config.listen, "clients"))?
             .name("namesrv")
-            // Of brokers, who come here, too.
+            // Brokers use this port too, so request a client certificate without requiring one.
             .role(Role::Stranger)
             .classic(classic)
             .limits(limits(shares.clients));
         let mut others = None;
         if let Some(address) = &config.remoting_listen {
             let listener = Listener::bind(address, tls.clone()).await;
-            let listener = listener.map_err(bind_error(address, "classic clients"))?;
+            let listener = listener.map_err(bind_error(address, "remoting clients"))?;
             others = Some(listener.name("namesrv-remoting").sharing_places(&clients));
         }
         let http = Listener::bind(&config.http_listen, tls)
@@ -144,29 +152,30 @@ impl NameServer {
         Ok(Self { client_address, http_address, table, stop, tasks })
     }
 
-    /// Where clients and leaders connect, with the real port.
+    /// Returns the bound address to which clients and leaders connect.
     pub fn client_address(&self) -> SocketAddr {
         self.client_address
     }
 
-    /// Where metrics and probes are served, with the real port.
+    /// Returns the bound address that serves metrics and health probes.
     pub fn http_address(&self) -> SocketAddr {
         self.http_address
     }
 
-    /// Resolves when a broker group has registered, so that clients get an answer.
+    /// Waits until a broker group has registered, so that clients can get routes.
     pub async fn ready(&self) {
         while self.table.read(|table, _| table.size().0 == 0) {
             tokio::time::sleep(READY_INTERVAL).await;
         }
     }
 
-    /// Stops accepting, lets calls under way end for up to two seconds, and stops.
+    /// Stops accepting connections, waits up to two seconds for in-flight requests, and then aborts
+    /// the remaining tasks.
     pub async fn shutdown(mut self) {
         self.stop.cancel();
         let drained = async { while self.tasks.join_next().await.is_some() {} };
         if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
-            warn!(timeout = ?DRAIN_TIMEOUT, "calls were still under way, cutting them off");
+            warn!(timeout = ?DRAIN_TIMEOUT, "shutdown timed out; aborting in-flight requests");
         }
         self.tasks.shutdown().await;
     }
@@ -177,7 +186,7 @@ fn bind_error(address: &str, purpose: &'static str) -> impl FnOnce(io::Error) ->
     move |source| StartError::Bind { address, purpose, source }
 }
 
-/// Every service of the client port.
+/// Builds the gRPC services of the client port.
 async fn routes(table: SharedTable) -> Result<tonic::service::Routes, StartError> {
     let room = room();
     let messaging = Messaging { table: table.clone(), relay: Relay::default() };
@@ -220,7 +229,7 @@ async fn serve_clients(
         .serve_with_incoming_shutdown(listener.into_incoming(), stop.cancelled_owned())
         .await;
     if let Err(error) = served {
-        error!(%error, "the client port ended");
+        error!(%error, "gRPC server on the client port failed");
     }
 }
 
@@ -232,7 +241,7 @@ async fn expire(table: SharedTable, stop: CancellationToken) {
             _ = ticks.tick() => {}
         }
         for group in table.write(|table, now| table.expire(now)) {
-            warn!(group, "route dropped: its leader has stopped sending heartbeats");
+            warn!(group, "route expired; the group's leader stopped sending heartbeats");
         }
     }
 }

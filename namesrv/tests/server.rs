@@ -1,6 +1,6 @@
-//! A name server over real sockets, asked as clients and leaders do.
+//! Integration tests that act as clients and leaders of a name server over real sockets.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(clippy::unwrap_used, reason = "a panic is the intended way to fail a test")]
 
 use std::time::Duration;
 
@@ -65,7 +65,7 @@ async fn clients_learn_what_leaders_register() {
     let mut deposed = register;
     deposed.route.as_mut().unwrap().term = 1;
     let response = leaders.register(deposed).await.unwrap().into_inner();
-    assert_eq!(response.refusal, "term 1 is older than 2, in which node 1 leads");
+    assert_eq!(response.refusal, "term 1 is older than term 2, led by node 1");
 
     let listed = leaders.list_routes(ListRoutesRequest {}).await.unwrap().into_inner().routes;
     assert_eq!(listed[0].route, Some(route()));
@@ -119,7 +119,7 @@ async fn a_call_for_a_broker_says_why_it_could_not_be_passed_on() {
     assert_eq!(nobody.status.unwrap().code(), Code::HaNotAvailable);
 
     let mut gone = route();
-    // Nobody listens on port 1.
+    // Port 1 refuses connections.
     gone.members[0].client_address = "127.0.0.1:1".to_owned();
     let register = RegisterRequest { route: Some(gone), ttl_ms: 60_000 };
     NameServerClient::new(channel).register(register).await.unwrap();
@@ -127,12 +127,12 @@ async fn a_call_for_a_broker_says_why_it_could_not_be_passed_on() {
     assert_eq!(unknown.status.unwrap().code(), Code::TopicNotFound);
     let gone = clients.recall_message(recall("demo")).await.unwrap().into_inner().status.unwrap();
     assert_eq!(gone.code(), Code::HaNotAvailable);
-    assert!(gone.message.starts_with("127.0.0.1:1 does not answer"), "{}", gone.message);
+    assert!(gone.message.starts_with("127.0.0.1:1 did not respond"), "{}", gone.message);
 }
 
 #[tokio::test]
 async fn a_call_for_a_broker_is_answered_by_one() {
-    // Another name server is broker enough: it has its own word on what it was asked.
+    // A second name server stands in for the broker, because its response is recognizable.
     let (leader, _) = start().await;
     let (_server, channel) = start().await;
     let mut route = route();
@@ -154,7 +154,7 @@ async fn a_client_gets_its_settings_though_a_leader_is_down() {
     member.broker_name = "broker-a-2".to_owned();
     member.client_address = follower.client_address().to_string();
     route.members.push(member);
-    // Nobody listens on port 1.
+    // Port 1 refuses connections.
     route.members[0].client_address = "127.0.0.1:1".to_owned();
     let register = RegisterRequest { route: Some(route), ttl_ms: 60_000 };
     NameServerClient::new(channel.clone()).register(register).await.unwrap();
@@ -169,7 +169,7 @@ async fn a_call_about_a_queue_goes_to_its_broker_group() {
     let (leader, _) = start().await;
     let (_server, channel) = start().await;
     let mut registry = NameServerClient::new(channel.clone());
-    // Nobody listens on port 1.
+    // Port 1 refuses connections.
     let addresses = ["127.0.0.1:1".to_owned(), leader.client_address().to_string()];
     for (name, address) in ["broker-a", "broker-b"].into_iter().zip(addresses) {
         let mut route = GroupRoute { group: name.to_owned(), ..route() };
@@ -180,7 +180,7 @@ async fn a_call_about_a_queue_goes_to_its_broker_group() {
     }
     let mut clients = MessagingServiceClient::new(channel);
     for (name, said) in
-        [("broker-a-1", "127.0.0.1:1 does not answer"), ("broker-b-1", "no broker group")]
+        [("broker-a-1", "127.0.0.1:1 did not respond"), ("broker-b-1", "no broker group")]
     {
         let broker = Some(Broker { name: name.to_owned(), ..Default::default() });
         let topic = Some(resource("demo"));
@@ -205,7 +205,7 @@ async fn a_call_that_ends_each_broker_is_given_up() {
         assert_eq!(registry.register(register).await.unwrap().into_inner().refusal, "");
         dying.spawn(async move {
             let (mut connection, _) = broker.accept().await.unwrap();
-            // A part of the request, which comes after some 300 bytes of headers.
+            // Read part of the request body, which follows about 300 bytes of headers.
             connection.read_exact(&mut [0; 900]).await.unwrap();
         });
     }
@@ -218,7 +218,7 @@ async fn a_call_that_ends_each_broker_is_given_up() {
     for _ in 0..2 {
         dying.join_next().await.unwrap().unwrap();
     }
-    assert!(dying.try_join_next().is_none(), "a third broker had it");
+    assert!(dying.try_join_next().is_none(), "the request was forwarded to a third broker");
 }
 
 #[tokio::test]
@@ -226,7 +226,7 @@ async fn all_broker_groups_hear_that_a_client_leaves_though_one_is_down() {
     let (_server, channel) = start().await;
     let mut registry = NameServerClient::new(channel.clone());
     let living = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    // Nobody listens on port 1.
+    // Port 1 refuses connections.
     let addresses = ["127.0.0.1:1".to_owned(), living.local_addr().unwrap().to_string()];
     for (name, address) in ["broker-a", "broker-b"].into_iter().zip(addresses) {
         let mut route = GroupRoute { group: name.to_owned(), ..route() };
@@ -268,14 +268,14 @@ async fn broker_groups_that_hang_keep_no_other_from_hearing_of_a_client() {
             hanging.push(broker.accept().await.unwrap());
         }
     };
-    // Each is given up after 3 s.
-    tokio::time::timeout(Duration::from_secs(30), told).await.expect("they are told in turn");
+    // Each forwarded request times out after 3 s.
+    tokio::time::timeout(Duration::from_secs(30), told).await.expect("a group was not contacted");
 }
 
 #[tokio::test]
 async fn large_requests_that_wait_for_a_broker_are_limited_in_bytes() {
     let (_server, channel) = start().await;
-    // It takes connections and says nothing.
+    // This broker accepts connections but never responds.
     let broker = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut route = route();
     route.members[0].client_address = broker.local_addr().unwrap().to_string();
@@ -294,7 +294,7 @@ async fn large_requests_that_wait_for_a_broker_are_limited_in_bytes() {
     let mut sends: JoinSet<Code> = (0..8).map(send).collect();
     assert_eq!(sends.join_next().await.unwrap().unwrap(), Code::TooManyRequests);
     let (code, _, _) = query(&mut MessagingServiceClient::new(channel), "demo").await;
-    assert_eq!(code, Code::Ok, "small requests still pass");
+    assert_eq!(code, Code::Ok, "small requests must still be admitted");
 }
 
 #[tokio::test]
@@ -327,21 +327,22 @@ async fn a_stop_does_not_wait_for_idle_clients() {
 
 #[tokio::test]
 async fn connections_with_unknown_requests_make_room_for_clients() {
-    // With so few descriptors, a port takes 16 connections.
+    // With so few descriptors, the listener uses its minimum limit of 16 connections.
     let server = NameServer::start(Config { descriptors: 1, ..config() }, handle()).await.unwrap();
     let mut strangers = Vec::new();
     for code in [9999; 17].into_iter().chain([codes::GET_BROKER_CLUSTER_INFO]) {
         let mut stranger = TcpStream::connect(server.client_address()).await.unwrap();
         stranger.write_all(&Frame::request(code).encode()).await.unwrap();
         let answer = read_frame(&mut stranger, |_| true).await.unwrap();
-        assert!(answer.is_some(), "connection {} was refused", strangers.len());
+        assert!(answer.is_some(), "connection {} was rejected", strangers.len());
         strangers.push(stranger);
     }
 }
 
 #[tokio::test]
 async fn classic_clients_get_routes_at_their_own_port() {
-    // While this is held no other test gets the number, and it is free at another address.
+    // Holding the port on 127.0.0.1 keeps other tests from getting it, while it stays free on
+    // 127.0.0.2.
     let held = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("127.0.0.2:{}", held.local_addr().unwrap().port());
     let with_port = Config { remoting_listen: Some(address.clone()), ..config() };
@@ -358,7 +359,7 @@ async fn classic_clients_get_routes_at_their_own_port() {
     ] {
         client.write_all(&Frame::request(code).with("topic", "demo").encode()).await.unwrap();
         let read = tokio::time::timeout(Duration::from_secs(60), read_frame(&mut client, |_| true));
-        let answer = read.await.expect("no answer in time").unwrap().unwrap();
+        let answer = read.await.expect("timed out waiting for the response").unwrap().unwrap();
         assert_eq!(answer.code, codes::SUCCESS, "{}", answer.remark);
         let body: serde_json::Value = serde_json::from_slice(&answer.body).unwrap();
         let found = body.pointer(broker).and_then(|it| it["brokerAddrs"]["0"].as_str());
@@ -409,7 +410,7 @@ fn resource(name: &str) -> Resource {
     Resource { name: name.to_owned(), ..Resource::default() }
 }
 
-/// Code, text and number of queues of a route answer.
+/// Queries the route of `topic` and returns the status code, the message and the queue count.
 async fn query(
     clients: &mut MessagingServiceClient<Channel>,
     topic: &str,

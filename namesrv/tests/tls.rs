@@ -1,6 +1,8 @@
-//! With TLS only brokers register, limits hold, and renewed files come into use. A process of its own, since this one has the certificate of a node.
+//! Tests broker authentication, limits and certificate reloading with TLS enabled.
+//!
+//! This is a separate test binary because it installs a process-wide node certificate.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(clippy::unwrap_used, reason = "a panic is the intended way to fail a test")]
 
 use std::time::Duration;
 use std::time::UNIX_EPOCH;
@@ -78,11 +80,11 @@ async fn only_nodes_register_limits_hold_and_renewed_files_come_into_use() {
     let mut broker = NameServerClient::new(raftmq_listener::channel(&endpoint));
     assert_eq!(broker.register(register()).await.unwrap().into_inner().refusal, "");
 
-    // A certificate lifts no limit, and a group that is refused takes nothing from another one.
+    // Limits also apply to authenticated brokers, and a rejected group does not affect others.
     let topics = vec![to_be_created("demo"); TOPICS_MAX + TOPICS_OWN + 1];
     for (route, expected) in [
-        (GroupRoute { term: u64::MAX, ..route.clone() }, "is not believed"),
-        (GroupRoute { group: "greedy".to_owned(), topics, ..route.clone() }, "are too many"),
+        (GroupRoute { term: u64::MAX, ..route.clone() }, "implausibly far ahead"),
+        (GroupRoute { group: "greedy".to_owned(), topics, ..route.clone() }, "topic limit"),
     ] {
         let request = RegisterRequest { route: Some(route), ttl_ms: 60_000 };
         let refusal = broker.register(request).await.unwrap().into_inner().refusal;
@@ -90,7 +92,8 @@ async fn only_nodes_register_limits_hold_and_renewed_files_come_into_use() {
     }
     assert_eq!(broker.register(register()).await.unwrap().into_inner().refusal, "");
 
-    // Without a window this client reads no answers. They would be more than one connection may hold.
+    // With a flow control window of 0, this client never reads its responses. Together they exceed
+    // the per-connection budget.
     let deaf = raftmq_listener::channel(&endpoint.clone().initial_stream_window_size(0));
     let topic = Some(Resource { name: "demo".to_owned(), ..Resource::default() });
     let query = QueryRouteRequest { topic, ..QueryRouteRequest::default() };
@@ -104,17 +107,18 @@ async fn only_nodes_register_limits_hold_and_renewed_files_come_into_use() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(50), full).await.expect("answers have no limit");
+    tokio::time::timeout(Duration::from_secs(50), full).await.expect("responses are not limited");
     let answer = client.query_route(query).await.unwrap().into_inner();
     assert_eq!(answer.message_queues.len(), 512, "{:?}", answer.status);
     unread.shutdown().await;
 
-    // The port for metrics speaks TLS, too: it answers a wrong handshake with an alert.
+    // The metrics port supports TLS too: it responds to an invalid handshake with an alert.
     let mut scraper = TcpStream::connect(server.http_address()).await.unwrap();
     scraper.write_all(&[0x16, 3, 1, 0, 4, 0, 0, 0, 0]).await.unwrap();
     assert_eq!(scraper.read_u8().await.unwrap(), 0x15);
 
-    // Nobody tells the server of new files. A certificate counts time in seconds.
+    // The server must detect new files without a signal. Certificate times have a resolution of one
+    // second, so wait for the next second before reissuing.
     let before = expiry(&server).await;
     while now_s() == issued_s {
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -123,10 +127,10 @@ async fn only_nodes_register_limits_hold_and_renewed_files_come_into_use() {
     tokio::time::pause();
     tokio::time::sleep(Duration::from_secs(60)).await;
     tokio::time::resume();
-    assert!(expiry(&server).await > before, "the old certificate is in use after a minute");
+    assert!(expiry(&server).await > before, "the certificate was not reloaded within a minute");
 }
 
-/// When the certificate of the server ends, as a scrape tells it.
+/// Scrapes the metrics and returns the expiry time of the server's certificate.
 async fn expiry(server: &NameServer) -> f64 {
     let mut scraper = TcpStream::connect(server.http_address()).await.unwrap();
     scraper.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();

@@ -1,47 +1,51 @@
-//! Checksums of what nodes of a group say to each other about votes and positions, and of what they note about
-//! snapshots.
+//! CRC-32C checksums for Raft messages and snapshot metadata.
 //!
-//! TCP lets one damaged segment in some ten thousand pass, and memory and network cards damage more.
-//! Entries have checksums of their own, since they travel as the frames that lie on disk. But an
-//! answer in which only the index is damaged would count as a copy that nobody has, and a damaged
-//! commit index would be applied.
+//! The TCP checksum misses about one corrupt segment in tens of thousands, and memory and network
+//! cards add further corruption. Log entries are already protected, because they are sent in their
+//! checksummed on-disk format. The other fields need protection too: with a corrupt index in an
+//! append response, the leader would count a replica that does not exist, and a follower would
+//! apply a corrupt commit index.
 //!
-//! Not here: clients' messages, which have a digest of their body; proof of who sends.
+//! These checksums do not authenticate the sender. Client messages are covered by a body digest
+//! instead.
 
 use bytes::Bytes;
 use prost::Message;
 
 use crate::raftmq;
 
-/// A message that is not as it was sent, or that was sent without a checksum.
+/// The error returned when a message is corrupt or was sent without a checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("checksum {expected:08x} instead of {actual:08x}")]
+#[error("checksum mismatch: expected {expected:08x}, computed {actual:08x}")]
 pub struct Damaged {
     expected: u32,
     actual: u32,
 }
 
-/// A message that carries the CRC-32C of its own encoding, computed with the checksum left out.
+/// A protobuf message that contains the CRC-32C of its encoding, computed with the checksum field
+/// set to zero.
 pub trait Checksummed: Message + Sized {
-    /// Where the checksum stands.
+    /// Returns the checksum field.
     fn crc32c_mut(&mut self) -> &mut u32;
 
-    /// A part with checksums of its own: only its length is covered.
+    /// Returns the payload that contains separate checksums, if any. The message checksum covers
+    /// only the payload's length.
     fn separately_checked_mut(&mut self) -> Option<&mut Bytes> {
         None
     }
 
-    /// The message with its checksum.
+    /// Computes the checksum and stores it in the message.
     fn sealed(mut self) -> Self {
         *self.crc32c_mut() = 0;
         *self.crc32c_mut() = checksum(&mut self);
         self
     }
 
-    /// The message as it was before [`Self::sealed`].
+    /// Verifies the checksum set by [`Self::sealed`], and returns the message with the checksum
+    /// field cleared.
     ///
     /// # Errors
-    /// It has changed since, or was never sealed.
+    /// Returns [`Damaged`] if the message was modified or has no checksum.
     fn verified(mut self) -> Result<Self, Damaged> {
         let expected = std::mem::take(self.crc32c_mut());
         let actual = checksum(&mut self);
@@ -131,6 +135,6 @@ mod tests {
         let sealed = answer(7768).sealed();
         let damaged = raftmq::AppendResponse { crc32c: sealed.crc32c, ..answer(7768 + 512) };
         assert!(damaged.verified().is_err());
-        assert!(answer(7768).verified().is_err(), "never sealed");
+        assert!(answer(7768).verified().is_err(), "a missing checksum must be detected");
     }
 }

@@ -1,4 +1,5 @@
-//! How messages are encoded and decoded: as `tonic_prost` does it, but requests are checked first.
+//! A gRPC codec that wraps `tonic_prost` and checks the field size limits of a request before
+//! decoding it.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -22,7 +23,8 @@ use crate::limits::Refused;
 use crate::v2;
 use crate::v2::Code;
 
-/// The codec of all services.
+/// The gRPC codec of all services. It encodes `T` and decodes `U`, enforcing [`limits`] if `U` is a
+/// request.
 #[derive(Debug)]
 pub struct Codec<T, U>(PhantomData<(T, U)>);
 
@@ -51,7 +53,7 @@ where
     }
 }
 
-/// Refuses a request with a field that is too long.
+/// A protobuf decoder that rejects requests with oversized fields.
 pub struct CheckedDecoder<U> {
     limits: Option<&'static Fields>,
     decoder: ProstDecoder<U>,
@@ -63,14 +65,15 @@ impl<U: Message + Default> Decoder for CheckedDecoder<U> {
 
     fn decode(&mut self, message: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
         if let Some(limits) = self.limits {
-            // One chunk is the whole message.
+            // The buffer is contiguous, so the first chunk is the whole message.
             limits.check(message.chunk())?;
         }
         self.decoder.decode(message)
     }
 }
 
-/// As operators are answered.
+/// Converts the error to `INVALID_ARGUMENT`, as admin clients receive it. The error is kept as the
+/// source for [`refusal_in_body`].
 impl From<Refused> for Status {
     fn from(refused: Refused) -> Self {
         let mut status = Status::invalid_argument(refused.to_string());
@@ -79,14 +82,16 @@ impl From<Refused> for Status {
     }
 }
 
-/// Clients expect a refusal in the body of a successful answer. This brings those there that came
-/// before a service saw the request.
+/// Converts a gRPC error that was raised before the request reached the service into a successful
+/// response with an error status in its body, which is where RocketMQ clients expect errors.
+///
+/// All other responses are returned unchanged.
 pub fn refusal_in_body(response: Response<Body>) -> Response<Body> {
     let Some(status) = response.extensions().get::<Status>() else { return response };
     let refused = std::error::Error::source(status).and_then(|it| it.downcast_ref::<Refused>());
     match (refused, status.code()) {
         (Some(Refused { code, message }), _) => refusal(*code, message.clone()),
-        // No service answers this; tonic does when a request is too large.
+        // No service returns `OUT_OF_RANGE`. Only tonic does, when a request is too large.
         (None, tonic::Code::OutOfRange) => {
             refusal(Code::PayloadTooLarge, status.message().to_owned())
         }
@@ -94,9 +99,10 @@ pub fn refusal_in_body(response: Response<Body>) -> Response<Body> {
     }
 }
 
-/// An answer of the client API that holds nothing but a status, to whatever call.
+/// Builds a response that contains only a status and is valid for any method of the client API.
 fn refusal(code: Code, message: String) -> Response<Body> {
-    // Each answer has its status in field 1, as this one.
+    // Every response type has its status in field 1, so `HeartbeatResponse` can represent any of
+    // them.
     let status = Some(v2::Status { code: code.into(), message });
     let answer = tokio_stream::once(Ok(v2::HeartbeatResponse { status }));
     let encoder = ProstEncoder::default();

@@ -1,9 +1,18 @@
-//! The nouns and bytes of RaftMQ: what travels between clients, nodes, name servers and operators.
+//! The wire formats that RaftMQ clients, brokers, name servers and admin tools exchange.
 //!
-//! Invariants: field numbers never change; the client API is wire-compatible with
+//! - [`v2`]: the generated types of the RocketMQ 5 gRPC client API.
+//! - [`raftmq`]: the generated types of the peer, admin and name server protocols, and of stored
+//!   data.
+//! - [`remoting`]: the codecs of the RocketMQ remoting protocol.
+//! - [`route`]: the topic routes that gRPC clients receive.
+//! - [`names`] and [`limits`]: the validation of names and field sizes.
+//! - [`signature`] and [`checksum`]: request signatures, and checksums of Raft messages.
+//!
+//! Protobuf field numbers never change, and the client API is wire-compatible with
 //! `apache.rocketmq.v2`.
 //!
-//! Not here: I/O, consensus, storage, any decision.
+//! The crate opens no connections or files, spawns no tasks, and contains no consensus, storage or
+//! broker logic.
 
 pub mod checksum;
 mod codec;
@@ -20,7 +29,8 @@ pub use codec::refusal_in_body;
 pub use generated::apache::rocketmq::v2;
 pub use generated::raftmq::v1 as raftmq;
 
-/// Generated code refers across packages by path, so the modules nest as the packages do.
+/// The generated code. It refers to other packages by path, so the modules nest like the protobuf
+/// packages.
 #[allow(missing_docs, clippy::all, reason = "generated; the .proto files carry the comments")]
 mod generated {
     pub mod apache {
@@ -37,14 +47,15 @@ mod generated {
     }
 }
 
-/// Encoded descriptors of every service, for gRPC reflection.
+/// The encoded `FileDescriptorSet` of all services, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
-/// A trailer of a telemetry stream that ends because its settings were refused: the [`v2::Code`]. Official clients know no
-/// more than that the stream has failed.
+/// The trailer that holds the [`v2::Code`] when the server rejects a client's settings and ends its
+/// telemetry stream. The official clients ignore the trailer and see only that the stream failed.
 pub const CODE_TRAILER: &str = "x-mq-code";
 
-/// A header of a gRPC request. Empty if the header is missing.
+/// Returns the value of a gRPC request header, or an empty string if the header is missing or not
+/// ASCII.
 pub fn header<'a>(metadata: &'a MetadataMap, name: &str) -> &'a str {
     metadata.get(name).and_then(|value| value.to_str().ok()).unwrap_or("")
 }

@@ -1,9 +1,10 @@
-//! How long the fields of a request may be.
+//! Size limits for the fields of a request.
 //!
-//! This is checked on the encoded bytes, before anything else looks at the request: once decoded, a few
-//! MiB of empty entries take a hundred times as much memory.
+//! The limits are checked on the encoded bytes, before any other processing, because a few MiB of
+//! empty list entries take a hundred times as much memory once decoded.
 //!
-//! Not here: what a field may contain (`names`, the broker), and how large a whole request may be.
+//! The `names` module and the broker validate the content of fields. The size of a whole request is
+//! limited separately.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -19,7 +20,7 @@ use crate::names::RESERVED_TOPIC_LEN_MAX;
 use crate::names::USER_LEN_MAX;
 use crate::v2::Code;
 
-/// Services whose requests are checked.
+/// The gRPC services whose requests are checked.
 const SERVICES: [&str; 4] = [
     "apache.rocketmq.v2.MessagingService",
     "raftmq.v1.Admin",
@@ -27,51 +28,57 @@ const SERVICES: [&str; 4] = [
     "raftmq.v1.NameServer",
 ];
 
-/// Bytes of a message body, as it arrives: compressed bodies count compressed.
+/// The maximum size of a message body in bytes. For a compressed body, the compressed size counts.
 pub const BODY_BYTES_MAX: usize = 4 << 20;
-/// Messages of one send.
+/// The maximum number of messages in one send request.
 pub const MESSAGES_MAX: usize = 1024;
-/// Keys of all messages of a request: each is a write that others wait for.
+/// The maximum total number of message keys in one request. Each key is an index write that delays
+/// other requests.
 pub const KEYS_MAX: usize = 4096;
-/// User properties of a message.
+/// The maximum number of user properties of a message.
 pub const USER_PROPERTIES_MAX: usize = 128;
-/// Bytes of the properties of a message as one text, with its id, tag and keys: classic clients read the length as a
-/// signed 16-bit integer.
+/// The maximum size of a message's serialized properties in bytes, including its ID, tag and keys.
+/// Remoting clients read the length as a signed 16-bit integer.
 pub const PROPERTY_BYTES_MAX: usize = i16::MAX as usize;
-/// Bytes of a message group.
+/// The maximum length of a message group in bytes.
 pub const MESSAGE_GROUP_BYTES_MAX: usize = 63;
-/// Bytes of a message id.
+/// The maximum length of a message ID in bytes.
 pub const MESSAGE_ID_BYTES_MAX: usize = 1 << 10;
-/// Bytes of a filter expression.
+/// The maximum length of a filter expression in bytes.
 pub const EXPRESSION_BYTES_MAX: usize = 16 << 10;
-/// Bytes of the name of a lite topic.
+/// The maximum length of a lite topic name in bytes.
 pub const LITE_TOPIC_BYTES_MAX: usize = 64;
-/// Lite topics named in one call.
+/// The maximum number of lite topics in one request.
 pub const LITE_TOPICS_MAX: usize = 100_000;
 
-/// Fewest bytes of the secret key of a user, as RocketMQ has it.
+/// The minimum length of a user's secret key in bytes, as in RocketMQ.
 pub const SECRET_KEY_BYTES_MIN: usize = 6;
-/// Most bytes.
+/// The maximum length of a user's secret key in bytes.
 pub const SECRET_KEY_BYTES_MAX: usize = 256;
-/// Policies of a user.
+/// The maximum number of ACL policies of a user.
 pub const POLICIES_MAX: usize = 256;
-/// The last millisecond of the year 9999, since 1970. Clients for Java refuse a whole answer that holds a later time.
+/// The last millisecond of the year 9999, as Unix time in milliseconds. Java clients reject an
+/// entire response that contains a later timestamp.
 pub const TIME_MS_MAX: u64 = 253_402_300_799_999;
 
-/// By how much the term of a group that is heard of may exceed the one that is known: more elections than there can be
-/// between two messages. A term grows with each election, and one close to the largest number, from a flipped bit or a
-/// stranger, would leave no room for the next.
+/// The maximum amount by which a received Raft term may exceed the last known term of the broker
+/// group.
+///
+/// It exceeds the number of elections that can occur between two messages. Without this limit, a
+/// bit flip or an attacker could push the term so close to `u64::MAX` that no further election is
+/// possible.
 pub const TERM_STEP_MAX: u64 = 1 << 32;
 
-/// Bytes of the names of clients, hosts and programs, of versions, and the like.
+/// The maximum length in bytes of client IDs, host names, program names, versions and similar
+/// labels.
 pub const LABEL_BYTES_MAX: usize = 512;
-/// A name after its type, such as `Topic:orders`.
+/// The maximum length in bytes of an ACL resource with its type prefix, such as `Topic:orders`.
 const RESOURCE_BYTES_MAX: usize = RESERVED_TOPIC_LEN_MAX + 16;
-/// What the broker gave, and clients send back.
+/// The maximum length in bytes of an opaque handle that the broker issues and clients send back.
 const HANDLE_BYTES_MAX: usize = 1 << 10;
 
-/// Most bytes of a text, with the code of the refusal. A row is for each field whose path ends so; the
-/// first one counts.
+/// The limits of string and bytes fields, as `(path suffix, maximum bytes, error code)`. The first
+/// row whose suffix matches the field's path applies.
 const BYTES: &[(&str, usize, Code)] = &[
     ("body", BODY_BYTES_MAX, Code::MessageBodyTooLarge),
     ("user_properties.key", PROPERTY_BYTES_MAX, Code::MessagePropertiesTooLarge),
@@ -111,7 +118,7 @@ const BYTES: &[(&str, usize, Code)] = &[
     ("broker.name", LABEL_BYTES_MAX, Code::BadRequest),
     ("status.message", 64 << 10, Code::BadRequest),
     ("thread_stack_trace.thread_stack_trace", BODY_BYTES_MAX, Code::BadRequest),
-    // Operators'.
+    // Admin requests.
     ("secret.key", SECRET_KEY_BYTES_MAX, Code::BadRequest),
     ("user", USER_LEN_MAX, Code::BadRequest),
     ("removed", RESOURCE_BYTES_MAX, Code::BadRequest),
@@ -124,19 +131,20 @@ const BYTES: &[(&str, usize, Code)] = &[
     ("value", LABEL_BYTES_MAX, Code::BadRequest),
     ("peer_address", LABEL_BYTES_MAX, Code::BadRequest),
     ("snapshot_id", LABEL_BYTES_MAX, Code::BadRequest),
-    // Of broker groups, as they register.
+    // Broker group registrations with a name server.
     ("cluster", LABEL_BYTES_MAX, Code::BadRequest),
     ("broker_name", LABEL_BYTES_MAX, Code::BadRequest),
     ("client_address", LABEL_BYTES_MAX, Code::BadRequest),
     ("leader_peer_address", LABEL_BYTES_MAX, Code::BadRequest),
     ("ordered_topic", RESERVED_TOPIC_LEN_MAX, Code::BadRequest),
-    // Of the console.
+    // Console requests.
     ("search", RESERVED_TOPIC_LEN_MAX, Code::BadRequest),
     ("after", RESERVED_TOPIC_LEN_MAX, Code::BadRequest),
     ("receipt_handles", HANDLE_BYTES_MAX, Code::InvalidReceiptHandle),
 ];
 
-/// The same for the number of entries in a list or map.
+/// The limits of repeated and map fields, as `(path suffix, maximum entries, error code)`. The
+/// first matching row applies.
 const ENTRIES: &[(&str, usize, Code)] = &[
     ("messages", MESSAGES_MAX, Code::BadRequest),
     ("user_properties", USER_PROPERTIES_MAX, Code::MessagePropertiesTooLarge),
@@ -144,10 +152,10 @@ const ENTRIES: &[(&str, usize, Code)] = &[
     ("client_properties", 32, Code::InvalidClientProperties),
     ("addresses", 256, Code::IllegalAccessPoint),
     ("lite_topic_set", LITE_TOPICS_MAX, Code::BadRequest),
-    // Acknowledgements.
+    // The entries of an acknowledgement request.
     ("entries", 1024, Code::BadRequest),
     ("publishing.topics", 4096, Code::BadRequest),
-    // More than name servers take: they say so.
+    // This exceeds the name server's own limit, so that the name server reports the error.
     ("route.topics", 250_000, Code::BadRequest),
     ("route.members", 64, Code::BadRequest),
     ("subscriptions", 4096, Code::BadRequest),
@@ -164,12 +172,12 @@ const ENTRIES: &[(&str, usize, Code)] = &[
     ("properties", USER_PROPERTIES_MAX, Code::MessagePropertiesTooLarge),
 ];
 
-/// Why a request was refused before a service saw it.
+/// The error for a request that was rejected before it reached a service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refused {
-    /// For the client API.
+    /// The status code in the client API.
     pub code: Code,
-    /// Names the field and its limit.
+    /// The error message. For an exceeded limit, it names the field and the limit.
     pub message: String,
 }
 
@@ -181,14 +189,14 @@ impl fmt::Display for Refused {
 
 impl std::error::Error for Refused {}
 
-/// The fields of a message, by number.
+/// The limits of a protobuf message's fields, indexed by field number.
 pub(crate) struct Fields(Vec<Option<Field>>);
 
-/// Highest number of a field that has a limit.
+/// The highest field number that can have a limit.
 const NUMBER_MAX: usize = 31;
 
 struct Field {
-    /// From the request on, separated by dots.
+    /// The dot-separated path of the field, starting at the request.
     path: String,
     entries_max: usize,
     entries_code: Code,
@@ -201,14 +209,15 @@ enum Kind {
     Message(Fields),
 }
 
-/// What is checked of a request; `None` for any other message.
+/// Returns the limits for a fully qualified request type name, or `None` if the type is not
+/// checked.
 pub(crate) fn of(request: &str) -> Option<&'static Fields> {
     static REQUESTS: LazyLock<HashMap<String, Fields>> = LazyLock::new(requests);
     REQUESTS.get(request)
 }
 
 impl Fields {
-    /// Checks an encoded message.
+    /// Checks an encoded message against the limits without decoding it.
     pub(crate) fn check(&self, mut bytes: &[u8]) -> Result<(), Refused> {
         let mut entries = [0; NUMBER_MAX + 1];
         while !bytes.is_empty() {
@@ -221,10 +230,10 @@ impl Fields {
                 _ => return Err(undecodable()),
             };
             let number = key >> 3;
-            // Fields that are not known are not decoded either.
+            // Unknown fields need no limit, because the decoder skips them.
             let Some(field) = self.0.get(number).and_then(Option::as_ref) else { continue };
             entries[number] += match (&field.kind, value) {
-                // A packed list: each number ends with a byte below 128.
+                // In a packed list, each varint ends with a byte below 128.
                 (Kind::Number, Some(packed)) => packed.iter().filter(|byte| **byte < 128).count(),
                 _ => 1,
             };
@@ -262,10 +271,10 @@ fn take<'a>(bytes: &mut &'a [u8], length: usize) -> Result<&'a [u8], Refused> {
 }
 
 fn undecodable() -> Refused {
-    Refused { code: Code::BadRequest, message: "the request cannot be decoded".to_owned() }
+    Refused { code: Code::BadRequest, message: "failed to decode the request".to_owned() }
 }
 
-/// Everything that can be in a request, by the name of the request.
+/// Builds the limits of all checked requests from the descriptors, keyed by request type name.
 fn requests() -> HashMap<String, Fields> {
     let files = FileDescriptorSet::decode(crate::DESCRIPTORS).unwrap_or_default().file;
     let mut messages = HashMap::new();
@@ -317,7 +326,8 @@ fn fields(messages: &HashMap<String, &DescriptorProto>, name: &str, path: &str) 
         };
         let (entries_max, entries_code) = match field.label() {
             Label::Repeated => limit(ENTRIES, &path),
-            // Decoders merge what comes twice, which would get around the limits of its parts.
+            // Decoders merge repeated occurrences of a singular field, which would bypass the
+            // limits of its nested fields.
             Label::Optional | Label::Required => (1, Code::BadRequest),
         };
         let number = field.number() as usize;
@@ -327,7 +337,8 @@ fn fields(messages: &HashMap<String, &DescriptorProto>, name: &str, path: &str) 
     Fields(fields)
 }
 
-/// A field without a limit takes nothing; a test finds it.
+/// Returns the limit and error code for `path`. A field without a matching row gets limit 0, which
+/// a test detects.
 fn limit(limits: &[(&str, usize, Code)], path: &str) -> (usize, Code) {
     let ends_so = |end: &str| {
         path.strip_suffix(end).is_some_and(|before| before.is_empty() || before.ends_with('.'))
@@ -340,7 +351,8 @@ fn limit(limits: &[(&str, usize, Code)], path: &str) -> (usize, Code) {
 mod tests {
     use super::*;
 
-    /// Calls `visit` for each field of each request, with the numbers that lead to it.
+    /// Calls `visit` for every field of every request, with the path of field numbers that leads to
+    /// it.
     fn each_field(visit: &mut impl FnMut(&str, &[usize], &Field)) {
         fn walk(
             request: &str,
@@ -363,7 +375,7 @@ mod tests {
         }
     }
 
-    /// An encoded request with `count` times `value` in the field to which the numbers lead.
+    /// Encodes a request that repeats `value` `count` times in the field at the path `numbers`.
     fn encoded(numbers: &[usize], count: usize, value: &[u8]) -> Vec<u8> {
         let (number, outer) = numbers.split_last().unwrap();
         let entry = |number: usize, value: &[u8]| {
@@ -414,7 +426,7 @@ mod tests {
         for request in ["CreateTopicRequest", "DeadLettersRequest", "TransferLeaderCommand"] {
             assert!(requests.contains_key(&format!("raftmq.v1.{request}")), "{request}");
         }
-        // Strangers can send it to a name server, which decodes it before it refuses them.
+        // A name server decodes this request before it rejects an unauthenticated sender.
         assert!(requests.contains_key("raftmq.v1.RegisterRequest"));
         assert!(!requests.contains_key("raftmq.v1.AppendRequest"));
     }
@@ -426,7 +438,7 @@ mod tests {
             assert_eq!(check(send, bytes), Err(undecodable()), "{bytes:?}");
         }
         assert_eq!(check(send, &[]), Ok(()));
-        // An unknown field.
+        // Unknown fields are accepted.
         assert_eq!(check(send, &[0x7a, 1, 0]), Ok(()));
     }
 }

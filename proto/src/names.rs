@@ -1,56 +1,62 @@
-//! Which names topics and consumer groups may have: RocketMQ's own rules, so that whatever can be
-//! created here can be used by every official client, and the other way round.
+//! Validation and construction of topic, consumer group and user names.
 //!
-//! Not here: whether a topic or group exists.
-//!
-//! Source: RocketMQ `common/topic/TopicValidator.java`, `proxy/grpc/v2/common/GrpcValidator.java`.
+//! The rules are RocketMQ's (`TopicValidator` and `GrpcValidator`), so RaftMQ and the official
+//! clients accept the same names. This module does not check whether a topic or group exists.
 
 use std::borrow::Cow;
 
 use crate::v2::Resource;
 
-/// Characters of an ordinary topic name. All allowed characters are one byte long.
+/// The maximum length of an ordinary topic name in characters. All allowed characters are ASCII.
 pub const TOPIC_LEN_MAX: usize = 127;
 
-/// Characters of a retry or dead-letter topic's name: the prefix stands before a group's name.
+/// The maximum length of a retry or dead-letter topic name, which is a prefix followed by a group
+/// name.
 pub const RESERVED_TOPIC_LEN_MAX: usize = 255;
 
-/// Characters of a consumer group's name.
+/// The maximum length of a consumer group name in characters.
 pub const CONSUMER_GROUP_LEN_MAX: usize = 120;
 
-/// Characters of a user's name.
+/// The maximum length of a user name in characters.
 pub const USER_LEN_MAX: usize = 64;
 
-/// Begins the name of the topic that holds the dead letters of a group.
+/// The name prefix of a consumer group's dead-letter topic.
 pub const DEAD_LETTER_PREFIX: &str = "%DLQ%";
 
-/// Begins the name of the topic that holds the retries of a group (classic clients only).
+/// The name prefix of a consumer group's retry topic, which only remoting clients use.
 pub const RETRY_PREFIX: &str = "%RETRY%";
 
-/// Where classic clients send what they did with each message, if they are told to.
+/// The topic to which remoting clients write message traces when tracing is enabled.
 pub const TRACE_TOPIC: &str = "RMQ_SYS_TRACE_TOPIC";
 
-/// Ends the name of the topic to which classic clients send answers to requests; a cluster's name stands before it.
+/// The suffix that follows the cluster name in the reply topic of request-reply messaging.
 pub const REPLY_TOPIC_SUFFIX: &str = "_REPLY_TOPIC";
 
-/// The consumer group of RocketMQ's own tools.
+/// The consumer group that the RocketMQ admin tools use.
 pub const TOOLS_GROUP: &str = "TOOLS_CONSUMER";
 
-/// The property that `raftmq migrate` and `raftmq mirror` give each copy: broker name, queue and offset of the original;
-/// behind it, with blanks between them, the same of what that was copied from itself.
+/// The property in which `raftmq migrate` and `raftmq mirror` record the origin of a copied
+/// message.
+///
+/// It holds the broker name, queue and offset of the source message. If the source was itself a
+/// copy, its origins follow, separated by spaces.
 pub const COPY_OF: &str = "RAFTMQ_COPY_OF";
 
-/// The property in which a copy has the creation time of its original, in milliseconds since 1970: a batch has only one for
-/// all its messages. Brokers remove it.
+/// The property that holds the born time of a copied message's source, as Unix time in
+/// milliseconds.
+///
+/// It is needed because a batch has only one born time for all its messages. The broker removes the
+/// property.
 pub const COPY_BORN_MS: &str = "RAFTMQ_BORN_MS";
 
-/// Header of gRPC clients with their namespace. Some name it there alone.
+/// The gRPC header that holds the client's namespace. Some clients send the namespace only in this
+/// header.
 pub const NAMESPACE_HEADER: &str = "x-mq-namespace";
 
-/// Stands between a namespace and a name.
+/// The separator between a namespace and a name.
 const NAMESPACE_END: &str = "%";
 
-/// Begins names of topics that only the broker may create.
+/// The name prefixes of topics that only the broker may create.
 const RESERVED_PREFIXES: [&str; 3] = [RETRY_PREFIX, DEAD_LETTER_PREFIX, "%LMQ%"];
 
 const SYSTEM_TOPIC_PREFIX: &str = "rmq_sys_";
@@ -68,40 +74,40 @@ const SYSTEM_TOPICS: [&str; 9] = [
     "CHECKPOINT_TOPIC",
 ];
 
-/// Which rule a name breaks. The text can be shown to the caller as it is.
+/// The error for an invalid name. Its message is suitable for showing to the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NameError {
-    /// Empty, or nothing but white space.
+    /// The name is empty or contains only whitespace.
     Blank {
-        /// `topic`, `consumer group` or `user`.
+        /// The kind of name: `topic`, `consumer group` or `user`.
         noun: &'static str,
     },
-    /// More characters than allowed.
+    /// The name is too long.
     TooLong {
-        /// `topic`, `consumer group` or `user`.
+        /// The kind of name: `topic`, `consumer group` or `user`.
         noun: &'static str,
-        /// How many it has.
+        /// The length of the name in characters.
         len: usize,
-        /// How many it may have.
+        /// The maximum length in characters.
         len_max: usize,
     },
-    /// A character outside `%|a-zA-Z0-9_-`.
+    /// The name contains a character outside `%|a-zA-Z0-9_-`.
     Character {
-        /// `topic`, `consumer group` or `user`.
+        /// The kind of name: `topic`, `consumer group` or `user`.
         noun: &'static str,
-        /// The first such character.
+        /// The first invalid character.
         found: char,
     },
-    /// A name the system keeps for itself.
+    /// The name is reserved for a system topic or system group.
     System {
-        /// `topic`, `consumer group` or `user`.
+        /// The kind of name: `topic`, `consumer group` or `user`.
         noun: &'static str,
-        /// The name.
+        /// The rejected name.
         name: String,
     },
-    /// A name that only the broker gives, such as that of a dead-letter topic.
+    /// The name has a prefix that only the broker may use, such as the dead-letter prefix.
     Reserved {
-        /// What it begins with.
+        /// The reserved prefix.
         prefix: &'static str,
     },
 }
@@ -111,19 +117,19 @@ impl std::fmt::Display for NameError {
         match self {
             NameError::Blank { noun } => write!(f, "the {noun} name is blank"),
             NameError::TooLong { noun, len, len_max } => {
-                write!(f, "the {noun} name has {len} characters, at most {len_max} are allowed")
+                write!(f, "the {noun} name has {len} characters; at most {len_max} are allowed")
             }
             NameError::Character { noun, found } => write!(
                 f,
-                "the {noun} name contains {found:?}, \
-                 allowed are letters a-z A-Z, digits and % | - _"
+                "the {noun} name contains {found:?}; \
+                 only a-z, A-Z, 0-9 and % | - _ are allowed"
             ),
             NameError::System { noun, name } => {
-                write!(f, "the {noun} name {name} is kept for the system, choose another one")
+                write!(f, "the {noun} name {name} is reserved for the system; choose another name")
             }
             NameError::Reserved { prefix } => write!(
                 f,
-                "topic names that begin with {prefix} are given by the broker, choose another one"
+                "the topic name prefix {prefix} is reserved for the broker; choose another name"
             ),
         }
     }
@@ -131,11 +137,12 @@ impl std::fmt::Display for NameError {
 
 impl std::error::Error for NameError {}
 
-/// Checks the name of a topic that a client reads, writes or asks the route of. Dead-letter and
-/// retry topics are among them.
+/// Validates the name of a topic that a client reads, writes or requests a route for. Dead-letter
+/// and retry topics are accepted.
 ///
 /// # Errors
-/// The first rule that `name` breaks.
+/// Returns [`NameError::Blank`], [`NameError::TooLong`], [`NameError::Character`] or
+/// [`NameError::System`], checked in this order.
 pub fn topic(name: &str) -> Result<(), NameError> {
     let noun = "topic";
     let len_max =
@@ -147,10 +154,11 @@ pub fn topic(name: &str) -> Result<(), NameError> {
     Ok(())
 }
 
-/// Checks the name of a topic that is to be created by request.
+/// Validates the name of a topic that a user wants to create.
 ///
 /// # Errors
-/// As [`topic`], and [`NameError::Reserved`] for names that only the broker gives.
+/// Returns the errors of [`topic`], [`NameError::System`] for the trace topic, and
+/// [`NameError::Reserved`] for a prefix that only the broker may use.
 pub fn new_topic(name: &str) -> Result<(), NameError> {
     topic(name)?;
     if name == TRACE_TOPIC {
@@ -162,10 +170,11 @@ pub fn new_topic(name: &str) -> Result<(), NameError> {
     }
 }
 
-/// Checks the name of a consumer group.
+/// Validates the name of a consumer group.
 ///
 /// # Errors
-/// The first rule that `name` breaks.
+/// Returns [`NameError::Blank`], [`NameError::TooLong`], [`NameError::Character`] or
+/// [`NameError::System`], checked in this order.
 pub fn consumer_group(name: &str) -> Result<(), NameError> {
     let noun = "consumer group";
     check(noun, name, CONSUMER_GROUP_LEN_MAX)?;
@@ -175,10 +184,11 @@ pub fn consumer_group(name: &str) -> Result<(), NameError> {
     Ok(())
 }
 
-/// Checks the name of a consumer group that is to be created.
+/// Validates the name of a consumer group that a user wants to create.
 ///
 /// # Errors
-/// As [`consumer_group`], and [`NameError::System`] for names that begin like those of such topics.
+/// Returns the errors of [`consumer_group`], and [`NameError::System`] if the name starts with a
+/// reserved topic prefix.
 pub fn new_consumer_group(name: &str) -> Result<(), NameError> {
     consumer_group(name)?;
     match RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
@@ -187,16 +197,21 @@ pub fn new_consumer_group(name: &str) -> Result<(), NameError> {
     }
 }
 
-/// Checks the name of a user, which is its access key: clients send it in a header that has characters of its own.
+/// Validates a user name. The name is also the access key, so it must not contain the delimiters of
+/// the `authorization` header.
 ///
 /// # Errors
-/// The first rule that `name` breaks.
+/// Returns [`NameError::Blank`], [`NameError::TooLong`] or [`NameError::Character`], checked in
+/// this order.
 pub fn user(name: &str) -> Result<(), NameError> {
     check("user", name, USER_LEN_MAX)
 }
 
-/// The whole name of a topic or consumer group that a client calls `name`, as classic clients make it themselves: that of
-/// `orders` in the namespace `staging` is `staging%orders`.
+/// Qualifies a topic or consumer group name with a namespace, as remoting clients do
+/// (`NamespaceUtil` in RocketMQ).
+///
+/// For example, `orders` in the namespace `staging` becomes `staging%orders`. A name that is
+/// already qualified is returned unchanged.
 pub fn in_namespace(namespace: &str, name: &str) -> String {
     if namespace.is_empty() || name.is_empty() {
         return name.to_owned();
@@ -211,54 +226,62 @@ pub fn in_namespace(namespace: &str, name: &str) -> String {
     }
 }
 
-/// The whole name of what a gRPC client names.
+/// Returns the namespace-qualified name of a gRPC resource.
 pub fn of(resource: &Resource) -> String {
     in_namespace(&resource.resource_namespace, &resource.name)
 }
 
-/// What a client of a namespace calls the topic or consumer group with this whole name.
+/// Strips `namespace` from a qualified topic or consumer group name. Other names are returned
+/// unchanged.
 pub fn without_namespace<'a>(namespace: &str, name: &'a str) -> &'a str {
     let rest = name.strip_prefix(namespace).and_then(|rest| rest.strip_prefix(NAMESPACE_END));
     rest.filter(|_| !namespace.is_empty()).unwrap_or(name)
 }
 
-/// The name of the topic from which classic members of `consumer_group` read what they could not process.
+/// Returns the name of the retry topic, from which the group's remoting consumers read the messages
+/// that they failed to process.
 pub fn retry_topic(consumer_group: &str) -> String {
     format!("{RETRY_PREFIX}{consumer_group}")
 }
 
-/// Whether RocketMQ's tools are to show this topic as one of the system. They know retries and dead letters by their names.
+/// Returns whether the RocketMQ tools should list the topic as a system topic. The tools recognize
+/// retry and dead-letter topics by their prefixes.
 pub fn is_system_topic(name: &str) -> bool {
     name == TRACE_TOPIC || name.ends_with(REPLY_TOPIC_SUFFIX)
 }
 
-/// Whether the broker creates this topic automatically when a classic client needs it, whatever the configuration says.
+/// Returns whether the broker creates the topic on demand for remoting clients, even if automatic
+/// topic creation is disabled.
 pub fn is_own_topic(name: &str) -> bool {
     is_system_topic(name) || group_of_topic(name).is_some_and(|group| consumer_group(group).is_ok())
 }
 
-/// Whether classic clients need a route of this topic before it exists. They need none for dead letters, and RocketMQ's
-/// Dashboard takes the lack of one for an empty list: with a route it would ask brokers that have no such topic.
+/// Returns whether remoting clients need a route for the topic before it exists.
+///
+/// Dead-letter topics are excluded. Clients need no route for them, and the RocketMQ Dashboard
+/// treats a missing route as an empty list, whereas with a route it would query brokers that lack
+/// the topic.
 pub fn is_routed_early(name: &str) -> bool {
     is_own_topic(name) && !name.starts_with(DEAD_LETTER_PREFIX)
 }
 
-/// The name of the topic that holds the dead letters of `consumer_group`.
+/// Returns the name of the dead-letter topic of `consumer_group`.
 pub fn dead_letter_topic(consumer_group: &str) -> String {
     format!("{DEAD_LETTER_PREFIX}{consumer_group}")
 }
 
-/// The consumer group whose retries or dead letters this topic holds. `None`: it is another kind of topic.
+/// Returns the consumer group that owns a retry or dead-letter topic, or `None` for any other
+/// topic.
 pub fn group_of_topic(name: &str) -> Option<&str> {
     name.strip_prefix(RETRY_PREFIX).or_else(|| name.strip_prefix(DEAD_LETTER_PREFIX))
 }
 
-/// Says that there is no such topic, and what creates it.
+/// Returns the error message for a missing topic, including the command that fixes it.
 pub fn no_topic(name: &str) -> String {
     match group_of_topic(name) {
         Some(group) => format!(
-            "topic {name} does not exist: the broker creates it when consumer group {group} needs it; create the group \
-             with: raftmq group create {}",
+            "topic {name} does not exist: the broker creates it when consumer group {group} needs \
+             it; create the group with: raftmq group create {}",
             quoted(group)
         ),
         None => format!(
@@ -268,7 +291,8 @@ pub fn no_topic(name: &str) -> String {
     }
 }
 
-/// A name or path as a shell takes it for one word, for commands that are printed to be copied: names may have a `|`.
+/// Quotes a name or path as one shell word, for printed commands that users may copy. Names can
+/// contain `|`.
 pub fn quoted(word: &str) -> Cow<'_, str> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"%-_./:@".contains(&byte);
     match !word.is_empty() && word.bytes().all(is_plain) {
@@ -323,7 +347,7 @@ mod tests {
             ("orders", "staging%orders"),
             ("%DLQ%readers", "%DLQ%staging%readers"),
             ("%RETRY%readers", "%RETRY%staging%readers"),
-            // Some clients send back what they were told.
+            // Some clients send back the qualified name that they received.
             ("staging%orders", "staging%orders"),
             ("", ""),
         ] {
@@ -338,11 +362,11 @@ mod tests {
     #[test]
     fn limits_are_inclusive_and_named() {
         let error = topic(&"t".repeat(128)).unwrap_err();
-        assert_eq!(error.to_string(), "the topic name has 128 characters, at most 127 are allowed");
+        assert_eq!(error.to_string(), "the topic name has 128 characters; at most 127 are allowed");
         let error = consumer_group(&"g".repeat(121)).unwrap_err();
         assert_eq!(
             error.to_string(),
-            "the consumer group name has 121 characters, at most 120 are allowed"
+            "the consumer group name has 121 characters; at most 120 are allowed"
         );
     }
 

@@ -1,14 +1,17 @@
-//! The shape of a route: how a broker group looks to a client.
+//! Builds the topic routes and assignments that gRPC clients receive.
 //!
-//! Official clients treat several addresses in one `Endpoints` differently (some try them in order,
-//! some pick one forever, some cannot parse them), but all of them retry a failed send on another
-//! *broker name*. So each node of a group is listed as a broker of its own with a single address.
-//! Every node accepts every call, and the leader alone decides the real queue; so the queues listed
-//! here only steer traffic: all of them at the leader, one at each follower. Messages with a message
-//! group are tried at one queue only: their topics have queues at followers, which the leader's death
-//! does not disturb. What the code of some clients needs beyond that is in [`Shape`].
+//! The official clients handle multiple addresses in one `Endpoints` inconsistently: some try them
+//! in order, some pick one permanently, and some cannot parse them. All of them, however, retry a
+//! failed send on another broker name. Each node of a broker group is therefore listed as a
+//! separate broker with a single address.
 //!
-//! Not here: which topics exist, who leads (the caller knows).
+//! Every node accepts every request, and the leader chooses the real queue. The listed queues only
+//! steer traffic: the leader gets all of them, and each follower gets one. Clients try a message
+//! with a message group on one queue only, so FIFO topics list their queues on the followers, whose
+//! connections survive a leader failure. [`Shape`] describes the adjustments for individual
+//! clients.
+//!
+//! The caller supplies the topics and the current leader.
 
 use crate::names;
 use crate::raftmq::GroupRoute;
@@ -24,26 +27,27 @@ use crate::v2::MessageType;
 use crate::v2::Permission;
 use crate::v2::Resource;
 
-/// The queue id that stands for "any queue of that broker" in an assignment.
+/// The queue ID in an assignment that means any queue of the broker.
 pub const ANY_QUEUE: i32 = -1;
 
-/// Queues of a topic when nobody says how many.
+/// The default number of queues of a topic.
 pub const QUEUES_DEFAULT: u32 = 8;
 
-/// Header of an operator's request with the name of the broker group that it is about.
+/// The admin request header that names the target broker group.
 pub const BROKER_GROUP_HEADER: &str = "raftmq-broker-group";
 
-/// Header of the answer to an operator with the names of broker groups that do not have a change yet.
+/// The admin response header that lists the broker groups that have not applied a change yet.
 pub const MISSING_HEADER: &str = "raftmq-missing";
 
-/// Whether all messages of a topic have an order: it is of type FIFO, or the newest message of a key takes the place of the
-/// others. Such a topic is in one broker group only: message groups and keys would move to other queues whenever a group is
-/// added or drained.
+/// Returns whether a topic is ordered, that is, FIFO-only or compacted.
+///
+/// An ordered topic exists in only one broker group. Otherwise its message groups and keys would
+/// move to other queues whenever a broker group is added or drained.
 pub fn is_ordered(message_types: &[i32], compacted: bool) -> bool {
     compacted || message_types == [i32::from(MessageType::Fifo)]
 }
 
-/// A topic as it comes into being when it is first asked for.
+/// Returns the route entry that a topic will have once it is created automatically on first use.
 pub fn to_be_created(name: &str) -> RouteTopic {
     RouteTopic {
         name: name.to_owned(),
@@ -53,31 +57,36 @@ pub fn to_be_created(name: &str) -> RouteTopic {
     }
 }
 
-/// Broker names over which the queues of a broker group are spread. Never changes: classic clients keep offsets by broker name.
+/// The number of broker names over which a broker group spreads its queues for remoting clients. It
+/// must never change, because these clients store offsets by broker name.
 pub const BROKER_NAMES: u32 = 3;
 
-/// A queue in the numbers of classic clients.
+/// A queue as remoting clients address it: a broker name and a queue ID within that broker name.
+///
+/// Queue `n` of a topic is queue `n / 3` of broker name `n % 3`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientQueue {
-    /// Which broker name, below [`BROKER_NAMES`].
+    /// The index of the broker name, less than [`BROKER_NAMES`].
     pub name: u32,
-    /// Among the queues of that name.
+    /// The queue ID within the broker name.
     pub id: u32,
 }
 
 impl ClientQueue {
-    /// The queue that is number `queue_id` of its topic.
+    /// Converts a topic-wide queue ID.
     pub fn of(queue_id: u32) -> Self {
         Self { name: queue_id % BROKER_NAMES, id: queue_id / BROKER_NAMES }
     }
 
-    /// Its number in its topic, which may have fewer queues.
+    /// Returns the topic-wide queue ID, which may exceed the topic's queue count.
     pub fn number(self) -> u32 {
         self.id.saturating_mul(BROKER_NAMES).saturating_add(self.name)
     }
 
-    /// The same, in a topic with `queue_count` queues. A queue that the topic does not have becomes another one of the same
-    /// broker name, if that has any: clients know only the queues of a name.
+    /// Returns the topic-wide queue ID, wrapped to a topic with `queue_count` queues.
+    ///
+    /// An out-of-range queue maps to another queue of the same broker name if there is one, because
+    /// clients know only the queue IDs within a broker name.
     pub fn number_within(self, queue_count: u32) -> u32 {
         match self.id.checked_rem(queues_of(queue_count, self.name)) {
             Some(id) => Self { id, ..self }.number(),
@@ -86,46 +95,58 @@ impl ClientQueue {
     }
 }
 
-/// How many queues of a topic a broker name has.
+/// Returns how many of a topic's queues belong to the broker name with the given index.
 pub(crate) fn queues_of(queue_count: u32, name: u32) -> u32 {
     (queue_count + BROKER_NAMES - 1 - name) / BROKER_NAMES
 }
 
-/// What a client's own code needs of a route so that a dead node goes unnoticed. Read in the clients'
-/// sources, and measured where `docs/decisions/0005` says so; all else is the same for all.
+/// The route layout that a client implementation needs to fail over transparently when a node
+/// fails.
+///
+/// The layouts are derived from the clients' source code and from the measurements in
+/// `docs/decisions/0005`. In all other respects, every client receives the same route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
-    /// A broker is one address; a failed send is retried at another broker (Go, C#, …).
+    /// Each broker has one address, and the client retries a failed send on another broker (Go, C#
+    /// and others).
     OneAddress,
-    /// The same, but a broker may have several addresses, of which the client takes any that answers (Java). It has all where
-    /// message groups are sent and while a node is silent; otherwise one, so that most sends go to the leader directly.
+    /// The client retries on another broker, and also uses any reachable address of a broker
+    /// (Java).
+    ///
+    /// Each broker lists all addresses if the topic accepts FIFO messages or a node is unreachable.
+    /// Otherwise it lists one, so that most sends go directly to the leader.
     AnyAddress,
-    /// The client retries at the next queue of the list, whosever it is (Python): every node has as
-    /// many queues, and neighbours in the list belong to different nodes.
+    /// The client retries on the next queue in the list, regardless of its broker (Python). All
+    /// nodes get the same number of queues, and adjacent queues belong to different nodes.
     Interleaved,
-    /// The client never forgets that it put a broker aside, and joins the addresses of a broker to a
-    /// target without a scheme (Node): a broker is all addresses, its own first, with the scheme
-    /// before it. Lists are interleaved too.
+    /// The client isolates a failed broker permanently, and joins a broker's addresses into a gRPC
+    /// target without a scheme (Node.js).
+    ///
+    /// Each broker lists all addresses, starting with its own, which is prefixed with the scheme.
+    /// The queues are also interleaved.
     AllAddresses,
-    /// All asynchronous sends of the client go to one queue (C++). Each broker has one: the client sorts them with a
-    /// comparison that is no order, which can end its process when there are more than 16.
+    /// The client uses a single queue for all asynchronous sends (C++).
+    ///
+    /// Each broker gets one queue, because the client sorts queues with an invalid comparator that
+    /// can crash the process when there are more than 16.
     OneQueue,
 }
 
 impl Shape {
-    /// The shape for the value of the header `x-mq-language`.
+    /// Returns the layout for a value of the `x-mq-language` header.
     pub fn of_language(language: &str) -> Self {
         match language {
             "JAVA" => Self::AnyAddress,
             "PYTHON" => Self::Interleaved,
-            // What the client for Node.js says.
+            // The Node.js client reports one of these values.
             "HTTP" | "NODE_JS" => Self::AllAddresses,
             "CPP" => Self::OneQueue,
             _ => Self::OneAddress,
         }
     }
 
-    /// Whether each broker gets the addresses of all nodes. `is_needed`: a retry at another broker may not be enough.
+    /// Returns whether each broker lists the addresses of all nodes. `is_needed` is true if a retry
+    /// on another broker may not be enough.
     fn has_all_addresses(self, is_needed: bool) -> bool {
         match self {
             Self::AllAddresses => true,
@@ -135,10 +156,11 @@ impl Shape {
     }
 }
 
-/// The queues of `topic` as a producer or simple consumer sees them, the leader's first.
+/// Returns the queues of `topic` for a producer or simple consumer, starting with the leader's
+/// queues.
 ///
-/// `resource` is echoed in each queue, as clients compare it with what they asked for. Queues are made as they are read: of
-/// very many, an answer has room for some.
+/// Each queue echoes `resource`, because clients compare it with their request. The iterator is
+/// lazy, because a response may fit only some of a large topic's queues.
 pub fn message_queues(
     route: &GroupRoute,
     topic: &RouteTopic,
@@ -147,22 +169,24 @@ pub fn message_queues(
 ) -> impl Iterator<Item = MessageQueue> {
     let mut members = leader_first(route);
     let heard = members.iter().filter(|member| !member.is_silent).count();
-    // Before the client asks for the next route, a silent node may be back and another one stopped.
+    // Before the client refreshes the route, an unreachable node may return and another node may
+    // stop.
     let has_all = shape.has_all_addresses(has_message_groups(topic) || heard < members.len());
-    // Clients for Java and Go start only when each node in a route answers, and all send the messages of a message group to
-    // one queue. They keep a route for 30 s, and need another node in it when one stops.
+    // Unreachable nodes are omitted: the Java and Go clients start only if every node in the route
+    // responds, and all clients pin a message group to one queue. At least two nodes stay listed,
+    // because clients cache a route for 30 s and need an alternative when a node stops.
     if heard > 1 {
         members.retain(|member| !member.is_silent);
     }
-    // A send that is tried at one queue only would fail until the client has the next route. A follower holds it until there
-    // is another leader.
+    // A send that is tried on only one queue avoids the leader: after a leader failure, it would
+    // fail until the next route refresh. A follower holds the send until a new leader is elected.
     if heard > 2 && (shape == Shape::OneQueue || has_message_groups(topic)) {
         members.retain(|member| member.node_id != route.leader_id);
     }
     let is_interleaved = !matches!(shape, Shape::OneAddress | Shape::AnyAddress);
     let queue_count = u64::from(if shape == Shape::OneQueue { 1 } else { topic.queue_count });
     let node_count = members.len() as u64;
-    // Unless they are interleaved, the leader has all queues, and each other node has one.
+    // Without interleaving, the leader gets all queues and every other node gets one.
     let of_first = match members.first() {
         Some(first) if first.node_id == route.leader_id => queue_count,
         _ => 1,
@@ -183,11 +207,11 @@ pub fn message_queues(
     })
 }
 
-/// One assignment for each node, with [`ANY_QUEUE`]: every member of a consumer group may receive
-/// from every queue through any node.
+/// Returns one assignment per node, each with [`ANY_QUEUE`]. Every member of a consumer group can
+/// receive from every queue through any node.
 ///
-/// The order does not depend on who leads: clients restart their receive loops when an assignment
-/// changes, and a failover must not make them do so.
+/// The order is independent of the leader. Clients restart their receive loops when an assignment
+/// changes, and a failover must not trigger that.
 pub fn assignments(
     route: &GroupRoute,
     topic: &RouteTopic,
@@ -207,17 +231,17 @@ pub fn assignments(
         .collect()
 }
 
-/// The broker group of a broker, whose name is `<group>-<node id>`.
+/// Returns the broker group part of a gRPC broker name, which has the form `<group>-<node id>`.
 pub fn broker_group_of(broker_name: &str) -> &str {
     broker_name.rsplit_once('-').map_or(broker_name, |(group, _)| group)
 }
 
-/// `host:port` as the single address of an `Endpoints`, with the scheme its text implies.
+/// Parses `host:port` into an `Endpoints` with one address and the matching scheme.
 ///
-/// An IPv6 address is in brackets, and counts as a name: nearly all clients put `:port` behind the host as it is. The one
-/// for Go would put brackets around it, but not around names.
+/// An IPv6 address is bracketed and marked as a domain name. Nearly all clients append `:port` to
+/// the host verbatim, whereas the Go client adds brackets to IPv6 hosts but not to domain names.
 ///
-/// Returns `None` when the text is not `host:port`.
+/// Returns `None` if `address` is not of the form `host:port`.
 pub fn endpoints(address: &str) -> Option<Endpoints> {
     let (host, port) = address.rsplit_once(':')?;
     let port: u16 = port.parse().ok()?;
@@ -231,7 +255,7 @@ pub fn endpoints(address: &str) -> Option<Endpoints> {
     Some(Endpoints { scheme: scheme.into(), addresses })
 }
 
-/// Whether its messages may have a message group.
+/// Returns whether the topic accepts messages with a message group.
 fn has_message_groups(topic: &RouteTopic) -> bool {
     topic.message_types.contains(&i32::from(MessageType::Fifo))
 }
@@ -242,8 +266,8 @@ fn leader_first(route: &GroupRoute) -> Vec<&RouteMember> {
     members
 }
 
-/// The address of `member`, and those of the others behind it when the client can use them: some
-/// clients take several addresses only as IPv4 literals.
+/// Returns the address of `member`. If `has_all` is set, the addresses of the other nodes follow,
+/// but only if all of them are IPv4 literals, because some clients accept no other address lists.
 fn member_endpoints(
     route: &GroupRoute,
     member: &RouteMember,
@@ -284,7 +308,7 @@ fn message_queue(
         permission: Permission::ReadWrite.into(),
         broker: Some(Broker {
             name: member.broker_name.clone(),
-            // 0 marks a broker that takes writes; clients ignore all others.
+            // ID 0 marks a writable (master) broker. Clients ignore brokers with any other ID.
             id: 0,
             endpoints,
         }),
@@ -319,7 +343,7 @@ mod tests {
         message_queues(route, topic, &Resource::default(), shape).collect()
     }
 
-    /// Each queue as `<broker name> <port>,…`.
+    /// Formats each queue as `<broker name> <port>,…`.
     fn described(route: &GroupRoute, topic: &RouteTopic, language: &str) -> Vec<String> {
         let shape = Shape::of_language(language);
         let queues = queues(route, topic, shape);
@@ -372,7 +396,7 @@ mod tests {
         let first = queues[0].broker.clone().and_then(|broker| broker.endpoints);
         let addresses = first.map(|endpoints| endpoints.addresses).unwrap_or_default();
         let ports: Vec<i32> = addresses.iter().map(|address| address.port).collect();
-        assert_eq!(ports, [8083, 8082, 8084], "its own first");
+        assert_eq!(ports, [8083, 8082, 8084], "the broker's own address must come first");
         assert_eq!(addresses[0].host, "ipv4:127.0.0.1");
         assert_eq!(addresses[1].host, "127.0.0.1");
     }
@@ -386,11 +410,11 @@ mod tests {
             assert_eq!(described(&route(2), &fifo, language), at_followers, "{language}");
         }
         assert_eq!(described(&route(2), &topic(), "CPP"), at_followers);
-        // Any address that answers will do.
+        // The Java client uses any reachable address.
         let all = ["broker-a-1 8082,8083,8084", "broker-a-3 8084,8082,8083"];
         assert_eq!(described(&route(2), &fifo, "JAVA"), all);
         assert_eq!(described(&route(2), &topic(), "JAVA")[0], "broker-a-2 8083");
-        // Clients keep this route while the node comes back and the next one is restarted.
+        // Clients cache this route while the unreachable node returns and the next node restarts.
         let mut smaller = route(2);
         smaller.members[2].is_silent = true;
         let names = described(&smaller, &fifo, "GO");
@@ -408,12 +432,13 @@ mod tests {
         };
         route.members[2].is_silent = true;
         assert_eq!(names(&route), ["broker-a-1", "broker-a-2"]);
-        // A new leader has not heard of the others yet.
+        // A new leader has not received a response from any follower yet.
         route.members[0].is_silent = true;
         assert_eq!(names(&route), ["broker-a-1", "broker-a-2", "broker-a-3"]);
     }
 
-    /// Nodes that are restarted one after the other: the two that are listed may both be away.
+    /// During a rolling restart, both listed nodes may be down while the client still caches the
+    /// route.
     #[test]
     fn java_keeps_the_address_of_a_silent_node() {
         let mut route = route(3);
@@ -455,7 +480,7 @@ mod tests {
     #[test]
     fn a_broker_name_begins_with_its_broker_group() {
         assert_eq!(broker_group_of("broker-a-12"), "broker-a");
-        assert_eq!(broker_group_of("broker"), "broker", "of another server");
+        assert_eq!(broker_group_of("broker"), "broker", "a name without a node ID is unchanged");
     }
 
     #[test]

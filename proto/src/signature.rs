@@ -1,9 +1,10 @@
-//! Signatures of requests: HMAC-SHA1 with the secret key of a user, as the clients of RocketMQ make them.
+//! RocketMQ-compatible request signatures: HMAC-SHA1 keyed with the user's secret key.
 //!
-//! A gRPC client signs the header `x-mq-date-time`, whatever stands there. A classic client signs the values of the fields
-//! in the order of their names, and the body.
+//! A gRPC client signs the value of the `x-mq-date-time` header, which is treated as an opaque
+//! string. A remoting client signs the values of the header fields, sorted by field name, followed
+//! by the body (`AclUtils.combineRequestContent` in RocketMQ).
 //!
-//! Not here: who the users are, and what they may do (`broker`).
+//! User management and authorization are implemented in the broker.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,27 +28,31 @@ use crate::remoting::Frame;
 const AUTHORIZATION: &str = "authorization";
 const DATE_TIME: &str = "x-mq-date-time";
 
-/// The field of a frame that names who signed it.
+/// The remoting header field that identifies the signing user (`SessionCredentials.ACCESS_KEY` in
+/// RocketMQ).
 pub const ACCESS_KEY: &str = "AccessKey";
 const SIGNATURE: &str = "Signature";
-/// Of a user of Alibaba's cloud. Nothing here reads it.
+/// The field for the security token of an Alibaba Cloud user. RaftMQ does not evaluate it.
 const SECURITY_TOKEN: &str = "SecurityToken";
-/// Java clients add the last two after they have signed.
+/// The fields that the signature does not cover. Java clients add the zone fields after signing.
 const UNSIGNED: [&str; 3] = [SIGNATURE, "__ZONE_NAME", "__ZONE_MODE"];
-/// So do those before 4.9.4 with this one.
+/// A field that Java clients before 4.9.4 add after signing.
 const UNSIGNED_ONCE: &str = "_UNIQUE_KEY_QUERY";
+/// The first `MQVersion` ordinal whose signature covers `UNSIGNED_ONCE`.
 const SIGNS_ALL_VERSION: i32 = 400;
 
-/// A request that says who signed it.
+/// The access key, signature and signed content of a request. The signature has not been verified
+/// yet.
 pub struct Signed<'a> {
-    /// The name of the user.
+    /// The name of the user who claims to have signed the request.
     pub access_key: &'a str,
     signature: Vec<u8>,
     content: Vec<&'a [u8]>,
 }
 
 impl<'a> Signed<'a> {
-    /// A gRPC request with these headers. `None`: it is not signed.
+    /// Extracts the signature from the headers of a gRPC request. Returns `None` if it is missing
+    /// or malformed.
     pub fn of_headers(headers: &'a HeaderMap) -> Option<Self> {
         let header = |name: &str| headers.get(name)?.to_str().ok();
         let (_, items) = header(AUTHORIZATION)?.split_once(' ')?;
@@ -60,7 +65,8 @@ impl<'a> Signed<'a> {
         Self::new(access_key, signature, vec![header(DATE_TIME)?.as_bytes()])
     }
 
-    /// A request of a classic client. `None`: it is not signed.
+    /// Extracts the signature from a remoting request. Returns `None` if the access key is missing
+    /// or invalid, or the signature is not Base64.
     pub fn of_frame(frame: &'a Frame) -> Option<Self> {
         let signature = STANDARD.decode(frame.text(SIGNATURE)).ok()?;
         Self::new(frame.text(ACCESS_KEY), signature, content(frame))
@@ -71,21 +77,25 @@ impl<'a> Signed<'a> {
         Some(Self { access_key, signature, content })
     }
 
-    /// Whether this secret key made the signature. A comparison takes as long for a wrong one.
+    /// Returns whether the signature was made with `secret_key`. The comparison takes constant
+    /// time.
     pub fn is_by(&self, secret_key: &str) -> bool {
         mac(secret_key, &self.content).verify_slice(&self.signature).is_ok()
     }
 }
 
-/// The fields of a request without its signature, to pass them on to a client: whoever has that can make other requests
-/// with the same fields, since their kind is not signed.
+/// Returns the header fields without the credentials, so that they can be forwarded to another
+/// client.
+///
+/// The signature does not cover the request code. A client that obtained it could replay the same
+/// fields as a different request.
 pub fn unsigned(fields: &Fields) -> BTreeMap<String, String> {
     let is_signature = |name: &str| [ACCESS_KEY, SIGNATURE, SECURITY_TOKEN].contains(&name);
     let others = fields.sorted().into_iter().filter(|(name, _)| !is_signature(name));
     others.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
-/// What a classic client signs.
+/// Returns the byte strings that a remoting client signs, in order.
 fn content(frame: &Frame) -> Vec<&[u8]> {
     let is_signed = |name: &str| {
         !UNSIGNED.contains(&name) && (name != UNSIGNED_ONCE || frame.version >= SIGNS_ALL_VERSION)
@@ -96,17 +106,17 @@ fn content(frame: &Frame) -> Vec<&[u8]> {
 
 fn mac(secret_key: &str, content: &[&[u8]]) -> Hmac<Sha1> {
     let mac = Hmac::<Sha1>::new_from_slice(secret_key.as_bytes());
-    let mut mac = mac.expect("a key may have any length");
+    let mut mac = mac.expect("HMAC accepts keys of any length");
     content.iter().for_each(|part| mac.update(part));
     mac
 }
 
-/// With which a user signs.
+/// The credentials with which a user signs requests.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
     /// The name of the user.
     pub access_key: String,
-    /// Known to the user and the brokers.
+    /// The HMAC key, shared between the user and the brokers.
     pub secret_key: String,
 }
 
@@ -121,14 +131,15 @@ impl Credentials {
             hex::encode(signature)
         );
         for (name, value) in [(AUTHORIZATION, authorization), (DATE_TIME, date_time)] {
-            // What is no header is no name of a user either: the broker says so.
+            // An access key that is not a valid header value is not a valid user name either. The
+            // header is omitted, and the broker reports the error.
             if let Ok(value) = value.parse() {
                 metadata.insert(name, value);
             }
         }
     }
 
-    /// Signs a request of the remoting protocol.
+    /// Adds the access key and the signature to a remoting request.
     pub fn sign_frame(&self, frame: Frame) -> Frame {
         let frame = frame.with(ACCESS_KEY, &self.access_key);
         let signature = mac(&self.secret_key, &content(&frame)).finalize().into_bytes();
@@ -136,13 +147,13 @@ impl Credentials {
     }
 }
 
-/// Written as `ACCESS_KEY:SECRET_KEY`.
+/// Parses `ACCESS_KEY:SECRET_KEY`.
 impl FromStr for Credentials {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (access_key, secret_key) =
-            text.split_once(':').ok_or("write a user as ACCESS_KEY:SECRET_KEY")?;
+            text.split_once(':').ok_or("invalid credentials: expected ACCESS_KEY:SECRET_KEY")?;
         Ok(Self { access_key: access_key.to_owned(), secret_key: secret_key.to_owned() })
     }
 }
@@ -177,9 +188,9 @@ mod tests {
         let signature = "af22adad012663b25751df3a27679eebf5b9e2da";
         for (credential, signature) in [
             ("RocketMQ", signature.to_owned()),
-            // Java.
+            // The Java client uses upper-case hex digits.
             ("RocketMQ", signature.to_uppercase()),
-            // Go.
+            // The Go client appends a region and a service.
             ("RocketMQ//Rocketmq", signature.to_owned()),
         ] {
             let headers = headers(&format!(
@@ -189,7 +200,8 @@ mod tests {
             assert_eq!(signed.access_key, "RocketMQ");
             assert!(signed.is_by(SECRET) && !signed.is_by("87654321") && !signed.is_by(""));
         }
-        // Python without credentials, and nonsense.
+        // The first header comes from a Python client without credentials. The others are
+        // malformed.
         for unsigned in ["MQv2-HMAC-SHA1 Credential=, Signature=00", "", "a b", "a Credential=b"] {
             assert!(Signed::of_headers(&headers(unsigned)).is_none(), "{unsigned}");
         }

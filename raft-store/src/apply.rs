@@ -1,4 +1,4 @@
-//! The contract between the replicated log and what the broker makes of it.
+//! The interface between the replicated log and the broker's state machine.
 
 use bytes::Bytes;
 
@@ -7,18 +7,18 @@ use crate::state::Batch;
 use crate::state::StateStore;
 use crate::types::Reply;
 
-/// The broker's decision logic, called for each committed entry in log order on every replica.
+/// The broker's state machine, called for each committed entry in log order on every replica.
 ///
 /// # Determinism
-/// `apply` depends on its arguments and on what earlier calls left, and on nothing else: no clock, no
-/// randomness, no task, no hash-map order. The same entries give the same writes, byte for byte, on
-/// every replica; a running hash of all writes is kept and compared.
+/// `apply` must depend only on its arguments and on the state left by earlier calls: no clock,
+/// randomness, tasks or hash map order. The same entries must produce byte-identical writes on
+/// every replica. Replicas compare a running hash of all writes.
 pub trait Apply: Send + Sync + 'static {
-    /// Applies one entry: puts every change into `batch`, hands it to `write` exactly once, and only
-    /// then lets readers see the outcome.
+    /// Applies one entry: adds every change to `batch`, passes it to `write` exactly once, and only
+    /// then makes the result visible to readers.
     ///
-    /// Returns what the proposer is told. There is no error: a command that cannot be carried out
-    /// is a reply. What cannot happen panics, and a panic ends the process.
+    /// Returns the reply for the proposer, which also reports rejected commands. A violated
+    /// invariant panics, which terminates the process.
     fn apply(
         &mut self,
         position: LogPosition,
@@ -28,16 +28,16 @@ pub trait Apply: Send + Sync + 'static {
         write: &mut dyn FnMut(Batch),
     ) -> Reply;
 
-    /// Forgets everything in memory and reads it from the tables: after opening, and after a snapshot
-    /// was installed.
+    /// Discards all in-memory state and reloads it from `store`. Called at startup and after a
+    /// snapshot is installed.
     fn load(&mut self, store: &StateStore);
 
-    /// Returns the leader's time in the entry with this `body`, in milliseconds since 1970. The
-    /// manifest dates a segment by its last entry.
+    /// Returns the leader's timestamp in `body`, as Unix time in milliseconds. The manifest uses
+    /// the timestamp of a segment's last entry as the time of the segment.
     fn time_ms(&self, _body: &Bytes) -> u64 {
         0
     }
 
-    /// Several entries were applied. Called once for all that came together.
+    /// Notifies the state machine that a batch of entries has been applied.
     fn applied(&mut self) {}
 }

@@ -1,5 +1,4 @@
-//! Creates files and directories so that they survive a power cut, and deletes them if they exist. Waits for room on a full
-//! disk.
+//! File system helpers: durable creation, idempotent deletion and retries on a full disk.
 
 use std::io;
 use std::io::Write;
@@ -12,17 +11,16 @@ use raftmq_env::fs;
 use raftmq_env::fs::File;
 use raftmq_env::task;
 
-/// Between two attempts to write to a full disk.
+/// The delay between attempts to write to a full disk.
 pub(crate) const FULL_PAUSE: Duration = Duration::from_millis(200);
 
-/// Whether there was no room on the disk.
 pub(crate) fn is_full(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::StorageFull
 }
 
-/// Makes `change`, and from its beginning again until the disk has room for it. This thread waits, and `waits` tells others.
+/// Retries `change` while the disk is full, blocking the thread. `waits` is set during the wait.
 ///
-/// Not for the flush of what was written before: when that fails, the kernel may have dropped it.
+/// Do not use it to flush earlier writes: after a failed flush, the kernel may have dropped them.
 pub(crate) fn with_room<T>(
     waits: &AtomicBool,
     mut change: impl FnMut() -> io::Result<T>,
@@ -32,9 +30,9 @@ pub(crate) fn with_room<T>(
         let lacks_room = changed.as_ref().is_err_and(is_full);
         match (waits.swap(lacks_room, Ordering::Relaxed), &changed) {
             (false, Err(error)) if lacks_room => {
-                tracing::error!(%error, "the disk is full: waiting for room");
+                tracing::error!(%error, "disk full; waiting for free space");
             }
-            (true, Ok(_)) => tracing::info!("the disk has room again"),
+            (true, Ok(_)) => tracing::info!("disk space is available again"),
             _ => (),
         }
         if !lacks_room {
@@ -44,7 +42,7 @@ pub(crate) fn with_room<T>(
     }
 }
 
-/// Deletes a directory with everything in it, or a file in its place.
+/// Deletes the directory tree or file at `path`, if there is one.
 pub(crate) fn remove_if_there(path: &Path) -> io::Result<()> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() == io::ErrorKind::NotADirectory => remove_file_if_there(path),
@@ -53,7 +51,6 @@ pub(crate) fn remove_if_there(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Deletes a file.
 pub(crate) fn remove_file_if_there(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -61,7 +58,7 @@ pub(crate) fn remove_file_if_there(path: &Path) -> io::Result<()> {
     }
 }
 
-/// The same error with the path in its text, unless it names a file already.
+/// Adds `path` to the message of an OS error. Custom errors are assumed to name a file already.
 pub(crate) fn with_path(path: &Path, error: io::Error) -> io::Error {
     if error.get_ref().is_some() {
         return error;
@@ -69,7 +66,7 @@ pub(crate) fn with_path(path: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-/// Creates a directory, and those above it. They survive a power cut.
+/// Durably creates a directory and its missing ancestors.
 pub(crate) fn create_directory(path: &Path) -> io::Result<()> {
     if fs::metadata(path).is_ok_and(|metadata| metadata.is_dir()) {
         return Ok(());
@@ -81,7 +78,7 @@ pub(crate) fn create_directory(path: &Path) -> io::Result<()> {
     File::open(parent)?.sync_all()
 }
 
-/// Writes a file that survives a power cut.
+/// Writes a file, then syncs it and its parent directory.
 pub(crate) fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut file = File::create(path)?;
     file.write_all(bytes)?;

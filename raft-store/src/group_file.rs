@@ -1,8 +1,8 @@
-//! The file `GROUP` among the files of the tables, live or in a snapshot: the id of the group whose entries made them.
+//! The `GROUP` file in a state store directory, which holds the id of the group that built it.
 //!
-//! It keeps a node from using tables that a wrong mount or copy has brought. A snapshot lists it as one of its files, so
-//! it goes to other nodes and into backups. It is no key in the tables, so that it can be read without opening them.
-//! Tables without it fit every group.
+//! It stops a node from using another group's state after a wrong mount or copy. Snapshots include
+//! it, so it reaches peers and backups. It is a file rather than a key so that it can be read
+//! without opening RocksDB. A state store without the file matches any group.
 
 use std::io;
 use std::path::Path;
@@ -13,20 +13,20 @@ use raftmq_env::fs;
 use crate::files;
 
 const NAME: &str = "GROUP";
-/// Always as many: the manifest of a snapshot has the size of each file.
+/// The id has a fixed width because the snapshot manifest records each file's size.
 const DIGITS: usize = 16;
 
 fn text(group_id: u64) -> String {
     format!("{group_id:016x}")
 }
 
-/// The id that the tables in `tables` carry; 0 without one.
+/// Returns the group id of the state store in `tables`, or 0 if it has none.
 pub(crate) fn read(tables: &Path) -> u64 {
     let text = fs::read_to_string(tables.join(NAME)).ok().filter(|text| text.len() == DIGITS);
     text.and_then(|text| u64::from_str_radix(&text, 16).ok()).unwrap_or(0)
 }
 
-/// Refuses tables of another group. An id of 0 means: not known yet.
+/// Rejects the state store of another group. An id of 0 means unknown and always matches.
 pub(crate) fn check(tables: &Path, group_id: u64) -> io::Result<()> {
     let found = read(tables);
     if found == group_id || found == 0 || group_id == 0 {
@@ -35,25 +35,25 @@ pub(crate) fn check(tables: &Path, group_id: u64) -> io::Result<()> {
     Err(io::Error::other(format!("{} belongs to another group, {}", tables.display(), text(found))))
 }
 
-/// Gives the tables of a new snapshot the id.
+/// Durably writes the group id into the state store of a new snapshot.
 pub(crate) fn write(tables: &Path, group_id: u64) -> io::Result<()> {
     files::write_durably(&tables.join(NAME), text(group_id).as_bytes())
 }
 
-/// Gives the live tables in `directory` the id, unless they have one. Waits for no flush: if the file is lost, the next
-/// call writes it.
+/// Writes the group id into each live state store that lacks one. The file is not synced; if it is
+/// lost, the next call writes it again.
 pub(crate) fn add(directory: &Path, group_id: u64) {
     for path in live_tables(directory).iter().map(|tables| tables.join(NAME)) {
         if group_id != 0
             && !fs::metadata(&path).is_ok_and(|file| file.len() == DIGITS as u64)
             && let Err(error) = fs::write(&path, text(group_id))
         {
-            tracing::warn!(%error, "cannot note the id of the group in the tables");
+            tracing::warn!(%error, "failed to write the group id to the state store");
         }
     }
 }
 
-/// The directories of the live tables in `directory`; none if it cannot be read.
+/// Returns the live state store directories, or none if `directory` cannot be read.
 pub(crate) fn live_tables(directory: &Path) -> Vec<PathBuf> {
     crate::state::directories(directory).unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! The replicated commit log of one broker group: bytes, indexes and terms.
+//! The Raft-replicated commit log of one broker group, built on openraft.
 //!
 //! ```text
 //!   RaftHandle::propose --> openraft --> log_store --> commit_log (segments, group commit)
@@ -8,15 +8,49 @@
 //!                         state_machine --> Apply (the broker) --> state (RocksDB)
 //! ```
 //!
-//! The replicated `manifest` says where each sealed segment is. `segments` obtains entries from the
-//! disk, the object store or a peer, and makes the disk match the manifest. `offline` makes a new
-//! group from the data of a stopped one.
+//! Entry bodies are opaque bytes here; topics, queues and messages belong to the broker.
+//! [`RaftGroup`] runs a node, and the broker proposes and reads through its [`RaftHandle`]. Only
+//! this crate and `raftmq-env` use openraft directly.
 //!
-//! Positions, each of which never passes the next:
-//! `raft_first <= applied + 1 <= committed + 1 <= last + 1`. What is committed is on
-//! the disks of a majority, though not necessarily on this node's.
+//! The replicated `manifest` records where each sealed segment is stored. `segments` reads entries
+//! from the local disk, the object store or a peer, and repairs the disk to match the manifest.
+//! `offline` creates a new group from the data of a stopped group.
 //!
-//! Not here: topics, queues, messages. openraft is named here and in `env` only.
+//! Invariant on log indexes: `raft_first` <= applied + 1 <= committed + 1 <= last + 1. A committed
+//! entry is on the disks of a quorum, which need not include this node.
+//!
+//! Raft runs on a dedicated Tokio runtime, and a dedicated thread writes the log. "Raft thesis" in
+//! comments refers to Ongaro, *Consensus: Bridging Theory and Practice* (2014).
+//!
+//! # Examples
+//!
+//! Append an entry to a local commit log and read it back:
+//!
+//! ```rust
+//! use raftmq_raft_store::FlushMode;
+//! use raftmq_raft_store::commit_log::{CommitLog, LogConfig, LogPosition, format};
+//!
+//! # #[tokio::main]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let directory = tempfile::tempdir()?;
+//! let log = CommitLog::open(LogConfig {
+//!     directory: directory.path().to_owned(),
+//!     node_id: 1,
+//!     group_hash: 7,
+//!     flush: FlushMode::Sync,
+//!     can_rejoin: false,
+//!     on_fatal: std::sync::Arc::new(|error| panic!("disk failure: {error}")),
+//! })?;
+//!
+//! let frame = format::encode_frame(1, 0, format::FrameKind::Normal, b"hello");
+//! log.append(vec![(LogPosition { term: 1, index: 0 }, frame)], |_| ()).await?;
+//! log.flush().await?;
+//!
+//! let entry = format::decode_frame(&mut log.read(0)?)?;
+//! assert_eq!(&entry.body[..], b"hello");
+//! # Ok(())
+//! # }
+//! ```
 
 pub mod apply;
 pub mod commit_log;

@@ -1,6 +1,5 @@
-//! openraft's view of the commit log.
-//!
-//! Not here: files and flushes (`commit_log`), what purging leaves readable (retention decides).
+//! Implements openraft's log storage traits on top of the commit log. Purged entries remain
+//! readable until retention deletes their files.
 
 use std::fmt::Debug;
 use std::io;
@@ -33,13 +32,13 @@ use crate::types::LogId;
 use crate::types::TypeConfig;
 use crate::types::Vote;
 
-/// Bytes of one AppendEntries. Well below the message limit of the peer protocol.
+/// The byte budget of one `AppendEntries` request, well below the peer message size limit.
 const REPLICATION_BYTES_MAX: usize = 1 << 20;
-/// Bytes of entries that are in memory to be applied, or to be looked at when Raft starts. After a crash there may be
-/// many.
+/// The byte budget of one read for applying or for Raft's startup scan. The backlog can be large
+/// after a crash.
 const APPLY_BYTES_MAX: usize = 4 << 20;
 
-/// The pause after an entry could not be obtained.
+/// The delay after a failed attempt to obtain an entry.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The commit log as Raft's log storage.
@@ -48,12 +47,14 @@ pub struct LogStore {
     log: CommitLog,
     incoming: Option<Incoming>,
     segments: Option<Arc<Segments>>,
-    /// The index of an entry that could not be read for a follower. Its connection takes it from here.
+    /// The index of an entry that could not be read for a follower, or `u64::MAX`. The follower's
+    /// connection resets it and fails the replication stream.
     pub(crate) unsent: Arc<AtomicU64>,
 }
 
 impl LogStore {
-    /// Adapts `log`. `incoming` tells which entries stay when a snapshot is installed; without it, none does.
+    /// Wraps `log`. `incoming` determines which entries are kept when a snapshot is installed;
+    /// without it, none are kept.
     pub fn new(log: CommitLog, incoming: Option<Incoming>) -> Self {
         Self { log, incoming, segments: None, unsent: Arc::new(u64::MAX.into()) }
     }
@@ -63,7 +64,7 @@ impl LogStore {
         Self { segments: Some(segments), ..self }
     }
 
-    /// Makes one attempt to read entries. It returns none if `start` was purged or truncated.
+    /// Makes one attempt to read entries. Returns none if `start` was purged or truncated.
     async fn try_entries(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         let frames = match &self.segments {
             _ if start < self.log.raft_first() => Vec::new(),
@@ -79,12 +80,12 @@ impl LogStore {
         frames.into_iter().map(types::frame_entry).collect()
     }
 
-    /// Reads entries, and waits for a source of those that are unavailable. Raft must not skip one.
+    /// Reads entries, retrying while they are unavailable, because Raft must not skip an entry.
     async fn entries(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         loop {
             match self.try_entries(start, end, APPLY_BYTES_MAX).await {
                 Err(error) if self.log.can_rejoin() && is_transient(&error) => {
-                    tracing::error!(index = start, %error, "waiting for a node that has this log entry");
+                    tracing::error!(index = start, %error, "log entry unavailable; retrying");
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 entries => return entries,
@@ -92,7 +93,7 @@ impl LogStore {
         }
     }
 
-    /// Returns whether Raft can learn the terms of its entries, as it must when it starts.
+    /// Returns whether the terms of all unpurged entries are readable, as Raft requires at startup.
     pub(crate) async fn has_terms(&mut self) -> bool {
         let first = self.log.raft_first();
         let Some(last) = self.log.last().filter(|last| last.index >= first) else { return true };
@@ -111,7 +112,7 @@ fn is_transient(error: &io::Error) -> bool {
     matches!(cause, Some(Unavailable::Missing { .. } | Unavailable::Unreachable(_)))
 }
 
-/// First index of `range`, and index after its last.
+/// Converts `range` to half-open bounds.
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let start = match range.start_bound() {
         Bound::Included(start) => *start,
@@ -126,7 +127,8 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     (start, end)
 }
 
-/// What Raft wants to know at its start: ids and memberships. The commands of 64 entries may take 1 GiB.
+/// Drops the commands of an entry. At startup Raft needs only log ids and memberships, and the
+/// commands of 64 entries can take 1 GiB.
 fn without_commands(mut entry: Entry) -> Entry {
     if let EntryPayload::Normal(body) = &mut entry.payload {
         *body = Body::new(Bytes::new());
@@ -144,7 +146,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let mut entries: Vec<Entry> = Vec::new();
         let mut from = start.max(self.log.raft_first());
         while from < end.min(next) {
-            // Raft must get all of them. It asks at its start only, for at most 64 at a time.
+            // Raft needs the whole range. It calls this only at startup, for at most 64 entries.
             let more = self.entries(from, end.min(next)).await?;
             let Some(last) = more.last() else { break };
             from = last.log_id.index + 1;
@@ -169,7 +171,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
                 let entries = store.entries(next, end).await?;
                 let Some(last) = entries.last() else {
                     let end = store.log.next_index();
-                    let lacks = || io::Error::other(format!("the log does not hold entry {next}"));
+                    let lacks = || io::Error::other(format!("entry {next} is not in the log"));
                     return if next < end { Err(lacks()) } else { Ok(None) };
                 };
                 let after = last.log_id.index + 1;
@@ -180,9 +182,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         match self.try_entries(start, end, REPLICATION_BYTES_MAX).await {
-            // An error would stop the leader because of one follower. Without entries, Raft sends a heartbeat.
+            // An error would stop the leader because of one follower. An empty result makes Raft
+            // send a heartbeat instead.
             Err(error) => {
-                tracing::error!(index = start, %error, "a follower needs a log entry that is unavailable");
+                tracing::error!(index = start, %error, "failed to read a log entry for a follower");
                 tokio::time::sleep(RETRY_PAUSE).await;
                 self.unsent.store(start, Ordering::Relaxed);
                 Ok(Vec::new())
@@ -238,7 +241,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         let position = types::position(&log_id);
         let Some(incoming) = &self.incoming else { return self.log.reset_after(position, 0).await };
-        // Raft also purges after it has installed a snapshot, whose last entry this log may lack.
+        // Raft also purges after installing a snapshot, whose last entry may not be in this log.
         match incoming.arrived()?.filter(|arrived| arrived.files.last() == Some(position)) {
             Some(arrived) => self.log.reset_after(position, arrived.keep_before).await,
             None => self.log.purge(position).await,
@@ -272,7 +275,7 @@ mod tests {
         log
     }
 
-    /// Nobody can repair it if the node is alone in its group.
+    /// A single-node group has no peer from which to repair the entry.
     #[tokio::test]
     async fn a_damaged_message_stops_neither_a_start_nor_the_leader() {
         let directory = tempfile::tempdir().unwrap();
@@ -285,11 +288,11 @@ mod tests {
         std::fs::write(&path, bytes).unwrap();
 
         let mut store = LogStore::new(log, None);
-        assert!(store.try_get_log_entries(0..3).await.is_err(), "it may have to be applied");
+        assert!(store.try_get_log_entries(0..3).await.is_err(), "entries must not be skipped");
         assert!(store.limited_get_log_entries(1, 3).await.unwrap().is_empty());
         assert!(store.has_terms().await);
         std::fs::write(path, "").unwrap();
-        assert!(!store.has_terms().await, "not even the header is left");
+        assert!(!store.has_terms().await, "the frame headers are gone too");
     }
 
     #[tokio::test]

@@ -1,13 +1,13 @@
-//! The segment manifest: the replicated record of where each part of the log is.
+//! The segment manifest: the replicated record of where each log segment is stored.
 //!
 //! ```text
 //!   | expired | remote | remote | lost | local | local | open segment
 //!             ^ first_index()                          ^ Applied::open_segment
 //! ```
 //!
-//! Applying an entry that seals a segment adds a row in the state local. Commands move a row to
-//! remote, lost or expired, and never back. The manifest also lists the ranges of entries whose loss
-//! an operator has accepted; a segment is in the state lost if one range covers all of it.
+//! Applying an entry that seals a segment adds a row in state `Local`. Commands move a row to
+//! `Remote`, `Lost` or `Expired`, never back. The manifest also lists the entry ranges whose loss
+//! an operator has accepted; a segment is `Lost` if one range covers it completely.
 //!
 //! Invariant: the rows are consecutive, and end where the open segment begins.
 
@@ -27,7 +27,7 @@ const ROW: [u8; 2] = [0, 2];
 /// The key of a lost range is this prefix and the index after its last entry. The value is its
 /// first index.
 const LOST: [u8; 2] = [0, 3];
-/// The key of the index of the first entry that has not expired.
+/// The key that stores the index of the first unexpired entry.
 const FIRST_INDEX: [u8; 2] = [0, 4];
 
 fn key(prefix: [u8; 2], next_index: u64) -> Vec<u8> {
@@ -38,19 +38,19 @@ fn number(bytes: &[u8]) -> u64 {
     u64::from_be_bytes(*bytes.last_chunk().expect("a manifest key or value ends with an index"))
 }
 
-/// A read-only view of the manifest in a state store. Its methods can wait for the disk.
+/// A read-only view of the manifest in a state store. Its methods may block on disk I/O.
 #[derive(Clone, Copy)]
 pub struct Manifest<'a>(pub(crate) &'a StateStore);
 
 impl Manifest<'_> {
-    /// Calls `visit` with the segment that holds `index` and all later ones, until it returns `false`.
+    /// Calls `visit` for each segment from the one that holds `index`, until it returns `false`.
     pub fn scan(self, index: u64, mut visit: impl FnMut(SegmentRecord) -> bool) {
         let decode = |value: &[u8]| SegmentRecord::decode(value).expect("a manifest row decodes");
         let from = key(ROW, index.saturating_add(1));
         self.0.scan(&from, &key(ROW, u64::MAX), |_, value| visit(decode(value)));
     }
 
-    /// Returns the first segment, from the one that holds `index` on, that is `wanted`.
+    /// Returns the first segment that matches `wanted`, starting with the one that holds `index`.
     pub fn find(
         self,
         index: u64,
@@ -69,9 +69,9 @@ impl Manifest<'_> {
         self.find(index, |_| true).filter(|segment| segment.first_index <= index)
     }
 
-    /// Returns the entries of the segment that holds `index`. The open segment ends at `u64::MAX`.
+    /// Returns the index range of the segment that holds `index`. The open segment is unbounded.
     pub(crate) fn range_of(self, index: u64) -> Range<u64> {
-        // This is read first. If a seal is applied in between, the row exists.
+        // Read the open segment first: if it is sealed concurrently, the lookup finds its row.
         let open = self.0.applied().open_segment.first_index;
         self.segment(index).map_or(open..u64::MAX, |it| it.first_index..it.next_index)
     }
@@ -81,7 +81,7 @@ impl Manifest<'_> {
         self.0.get(&FIRST_INDEX).map_or(0, |value| number(&value))
     }
 
-    /// Returns the first index of the first local segment, searching from `index` on.
+    /// Returns the first index of the first local segment, starting the search at `index`.
     pub fn first_local(self, index: u64) -> u64 {
         let open = self.0.applied().open_segment.first_index;
         self.find(index, |it| it.state() == State::Local).map_or(open, |it| it.first_index)
@@ -93,7 +93,7 @@ impl Manifest<'_> {
         first.is_some_and(|segment| segment.state() == State::Remote)
     }
 
-    /// Returns whether the loss of any of `entries` was accepted.
+    /// Returns whether `entries` overlaps an accepted loss.
     pub(crate) fn has_loss_in(self, entries: Range<u64>) -> bool {
         self.next_lost(entries.start).is_some_and(|lost| lost.start < entries.end)
     }
@@ -109,7 +109,7 @@ impl Manifest<'_> {
     }
 }
 
-/// A change of the manifest, which a [`Batch`] carries until it is written.
+/// A manifest change that is buffered in a [`Batch`] until the batch is written.
 pub(crate) enum Change {
     /// Adds or replaces a row.
     Put(SegmentRecord),
@@ -166,7 +166,7 @@ impl Editor<'_> {
         let (Some(first), Some(last)) = (objects.first(), objects.last()) else { return };
         let range = first.first_index..last.next_index;
         let Some(segment) = self.within(range.clone()).pop() else { return };
-        // The segment can have expired during the upload.
+        // The segment may have expired during the upload.
         let is_needed = matches!(segment.state(), State::Local | State::Remote);
         if is_needed && (segment.first_index..segment.next_index) == range {
             self.put(SegmentRecord { state: State::Remote.into(), objects, ..segment });

@@ -1,6 +1,4 @@
-//! Files that are written once and whole: in a directory, or in a bucket of an object store.
-//!
-//! Not here: what they hold (backups, and old entries of the log).
+//! Write-once objects in a local directory or a cloud bucket, used by backups and tiered storage.
 
 use std::io;
 use std::io::Write;
@@ -14,7 +12,7 @@ use std::time::Duration;
 #[cfg(feature = "object-store")]
 use futures::TryStreamExt as _;
 #[cfg(feature = "object-store")]
-use object_store::ObjectStore;
+use object_store::ObjectStore as BucketClient;
 #[cfg(feature = "object-store")]
 use object_store::ObjectStoreExt as _;
 use raftmq_env::fs;
@@ -25,20 +23,20 @@ use raftmq_proto::raftmq as wire;
 use crate::files::create_directory;
 use crate::files::remove_file_if_there;
 
-/// Longest time without progress. A transfer as a whole may take as long as it needs.
+/// The maximum time without progress. The total duration of a transfer is not limited.
 const PROGRESS_WITHIN: Duration = Duration::from_secs(120);
-/// A writer was killed when its unfinished file in a directory has not changed for this long.
+/// The age at which an unmodified partial file is considered abandoned by a killed writer.
 const LEFT_OVER_AFTER: Duration = Duration::from_secs(86_400);
-/// Most bytes in one write request to a bucket, whose progress is only visible when it ends. S3 accepts no smaller parts.
+/// The maximum size of one upload request, whose progress is visible only on completion. It is the
+/// minimum part size of S3.
 #[cfg(feature = "object-store")]
 const PART_BYTES: usize = 5 << 20;
-/// Most memory that a read reserves for the size that a bucket announces.
+/// The maximum buffer that a read preallocates for the size reported by the bucket.
 #[cfg(feature = "object-store")]
 const RESERVED_MAX: u64 = 64 << 20;
 
-/// Where such files lie. With a directory, each call may wait for the disk.
+/// A directory or bucket that stores objects. With a directory, calls may block on disk I/O.
 pub struct Objects {
-    /// As it was named.
     place: String,
     kind: Kind,
     moved_bytes: AtomicU64,
@@ -47,14 +45,14 @@ pub struct Objects {
 enum Kind {
     Directory(PathBuf),
     #[cfg(feature = "object-store")]
-    Bucket(Box<dyn ObjectStore>, object_store::path::Path),
+    Bucket(Box<dyn BucketClient>, object_store::path::Path),
 }
 
 impl Objects {
-    /// `place` is a directory, or a URL such as `s3://bucket/folder`.
+    /// Opens the store at `place`, which is a directory or a URL such as `s3://bucket/folder`.
     ///
     /// # Errors
-    /// The URL is wrong, or this program was built for directories only.
+    /// Fails if the URL is invalid, or if a URL is used without the `object-store` feature.
     pub fn open(place: &str) -> io::Result<Self> {
         let kind = match place.contains("://") {
             true => bucket(place)?,
@@ -63,12 +61,12 @@ impl Objects {
         Ok(Self { place: place.to_owned(), kind, moved_bytes: AtomicU64::new(0) })
     }
 
-    /// As it was named.
+    /// Returns the directory or URL with which the store was opened.
     pub fn place(&self) -> &str {
         &self.place
     }
 
-    /// Bytes read and written so far, also of files that are still on their way.
+    /// Returns the total bytes read and written, including transfers in progress.
     pub fn moved_bytes(&self) -> u64 {
         self.moved_bytes.load(Ordering::Relaxed)
     }
@@ -77,7 +75,7 @@ impl Objects {
         self.moved_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Waits for `work` with these files, as long as any of them makes progress.
+    /// Awaits `work`, and fails if no transfer of this store progresses within `PROGRESS_WITHIN`.
     pub(crate) async fn while_moving<T>(&self, work: impl Future<Output = T>) -> io::Result<T> {
         let mut work = pin!(work);
         loop {
@@ -93,10 +91,10 @@ impl Objects {
         }
     }
 
-    /// The content of the file `name`.
+    /// Reads the object `name`.
     ///
     /// # Errors
-    /// It does not exist, or cannot be read.
+    /// Fails if the object does not exist or cannot be read.
     pub async fn read(&self, name: &str) -> io::Result<Vec<u8>> {
         match &self.kind {
             Kind::Directory(root) => {
@@ -107,7 +105,7 @@ impl Objects {
             #[cfg(feature = "object-store")]
             Kind::Bucket(store, root) => {
                 let answer = store.get(&join(root, name)).await?;
-                // To grow would copy it, and take up to twice the memory.
+                // Growing the buffer would copy it and use up to twice the memory.
                 let mut bytes = Vec::with_capacity(answer.meta.size.min(RESERVED_MAX) as usize);
                 let mut chunks = answer.into_stream();
                 while let Some(chunk) = chunks.try_next().await? {
@@ -119,10 +117,10 @@ impl Objects {
         }
     }
 
-    /// Writes the file `name`: all or nothing, and durably.
+    /// Writes the object `name` atomically and durably.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// Returns the error of the file system or bucket.
     pub async fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         match &self.kind {
             Kind::Directory(root) => {
@@ -140,7 +138,7 @@ impl Objects {
             Kind::Bucket(store, root) => {
                 let mut upload = store.put_multipart(&join(root, name)).await?;
                 let written = async {
-                    // One after the other: together, all of them would be slow.
+                    // Upload sequentially: concurrent parts would all be slow to complete.
                     for part in bytes.chunks(PART_BYTES) {
                         upload.put_part(part.to_vec().into()).await?;
                         self.note_moved(part.len());
@@ -149,7 +147,7 @@ impl Objects {
                 };
                 let written = written.await;
                 if written.is_err() {
-                    // The parts would stay, and cost money.
+                    // The parts of an unfinished upload would remain stored and billed.
                     let _aborted = upload.abort().await;
                 }
                 Ok(written.map(drop)?)
@@ -157,10 +155,10 @@ impl Objects {
         }
     }
 
-    /// Deletes the file `name`, if it exists.
+    /// Deletes the object `name` if it exists.
     ///
     /// # Errors
-    /// It cannot be deleted.
+    /// Returns the error of the file system or bucket.
     pub async fn delete(&self, name: &str) -> io::Result<()> {
         match &self.kind {
             Kind::Directory(root) => remove_file_if_there(&root.join(name)),
@@ -172,7 +170,7 @@ impl Objects {
         }
     }
 
-    /// Deletes what writers that were killed have left in `folder`. In a bucket, there is no such file.
+    /// Deletes the partial files that killed writers left in `folder`. Does nothing for a bucket.
     pub fn delete_unfinished(&self, folder: &str) {
         match &self.kind {
             Kind::Directory(root) => {
@@ -183,7 +181,7 @@ impl Objects {
                     let written = fs::metadata(&path).and_then(|file| file.modified());
                     let age = written.map(|at| time::wall().duration_since(at).unwrap_or_default());
                     if age.is_ok_and(|age| age > LEFT_OVER_AFTER) {
-                        // The next call tries again.
+                        // The next call retries a failed removal.
                         let _removed = fs::remove_file(&path);
                     }
                 }
@@ -193,10 +191,10 @@ impl Objects {
         }
     }
 
-    /// Whether there is a file `name` of this size.
+    /// Returns whether the object `name` exists and has the size `bytes`.
     ///
     /// # Errors
-    /// The store refuses to tell, or does not answer.
+    /// Fails if the store denies access or is unreachable. A missing object is not an error.
     pub async fn has(&self, name: &str, bytes: u64) -> io::Result<bool> {
         match &self.kind {
             Kind::Directory(root) => match fs::metadata(root.join(name)) {
@@ -211,10 +209,10 @@ impl Objects {
         }
     }
 
-    /// Names of the files that lie directly here, and not in a folder.
+    /// Lists the names at the top level of the store, without descending into folders.
     ///
     /// # Errors
-    /// They cannot be listed.
+    /// Returns the error of the file system or bucket.
     pub async fn names(&self) -> io::Result<Vec<String>> {
         match &self.kind {
             Kind::Directory(root) => names_in(root),
@@ -227,7 +225,7 @@ impl Objects {
         }
     }
 
-    /// Lists the objects of tiered storage that a group wrote, in order. Their sizes are 0.
+    /// Lists a group's tiered storage objects in index order, with their sizes set to 0.
     pub(crate) async fn list(&self, group_id: u64) -> io::Result<Vec<wire::StoredObject>> {
         let parse = |name: &str| {
             let (first, next) = name.split_once('-')?;
@@ -254,7 +252,7 @@ impl Objects {
     }
 }
 
-/// Returns the name of an object of tiered storage: the id of its group, and its range of entries.
+/// Returns the name of a tiered storage object, which consists of its group id and index range.
 pub fn name_of(object: &wire::StoredObject) -> String {
     let wire::StoredObject { group_id, first_index, next_index, .. } = object;
     format!("{}/{first_index:020}-{next_index:020}", folder_of(*group_id))
@@ -266,7 +264,7 @@ fn folder_of(group_id: u64) -> String {
 
 fn names_in(directory: &Path) -> io::Result<Vec<String>> {
     let items = match fs::read_dir(directory) {
-        // The first file makes it.
+        // The directory is created with its first file.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         items => items?,
     };
@@ -276,7 +274,7 @@ fn names_in(directory: &Path) -> io::Result<Vec<String>> {
 fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let directory = path.parent().unwrap_or(Path::new("."));
     create_directory(directory)?;
-    // Several may write the same content at once.
+    // The name is random because several writers may write the same object concurrently.
     let part = path.with_extension(format!("{:08x}.part", rand::random::<u32>()));
     let write = || {
         let mut file = File::create(&part)?;
@@ -285,25 +283,26 @@ fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
         fs::rename(&part, path)
     };
     if let Err(error) = write() {
-        // It takes room that may be what is missing.
+        // Free the space, because a full disk may have caused the failure.
         let _removed = fs::remove_file(&part);
         return Err(error);
     }
     File::open(directory)?.sync_all()
 }
 
-/// Settings such as `AWS_REGION` come from the environment.
+/// Opens a bucket, taking settings such as `AWS_REGION` from the environment.
 #[cfg(feature = "object-store")]
 fn bucket(place: &str) -> io::Result<Kind> {
     const PREFIXES: [&str; 3] = ["AWS_", "AZURE_", "GOOGLE_"];
     let url = url::Url::parse(place).map_err(io::Error::other)?;
     let settings = std::env::vars_os().filter_map(|(name, value)| {
         let (name, value) = (name.into_string().ok()?, value.into_string().ok()?);
-        // Each has a second name without the prefix, and `TOKEN` may be anybody's.
+        // `object_store` also accepts unprefixed aliases such as `TOKEN`, which may be meant for
+        // another program.
         PREFIXES.iter().any(|prefix| name.starts_with(prefix)).then_some((name, value))
     });
-    // `timeout` is for a whole request, and would be 30 s. `read_timeout` restarts with each piece of the answer. The
-    // first piece comes after everything that the request sends.
+    // `timeout` covers a whole request and defaults to 30 s. `read_timeout` restarts with each
+    // response chunk, and the first chunk arrives only after the whole request was sent.
     let limits = [("timeout", Duration::from_secs(86_400)), ("read_timeout", PROGRESS_WITHIN)];
     let limits = limits.map(|(name, limit)| (name.to_owned(), format!("{}s", limit.as_secs())));
     let (store, root) = object_store::parse_url_opts(&url, limits.into_iter().chain(settings))?;
@@ -313,8 +312,8 @@ fn bucket(place: &str) -> io::Result<Kind> {
 #[cfg(not(feature = "object-store"))]
 fn bucket(place: &str) -> io::Result<Kind> {
     let text = format!(
-        "this raftmq was built for directories only, not for {place}: build it with `--features \
-         object-store`, or mount the bucket"
+        "cannot open {place}: this raftmq build supports only directories; rebuild it with \
+         `--features object-store`, or mount the bucket"
     );
     Err(io::Error::new(io::ErrorKind::Unsupported, text))
 }
@@ -353,7 +352,7 @@ mod tests {
         objects.has("file/below", 1).await.unwrap_err();
     }
 
-    /// A request for all of it would take longer than any request may.
+    /// A single request for the whole object would exceed the request timeout.
     #[cfg(feature = "object-store")]
     #[tokio::test(start_paused = true)]
     async fn a_large_file_goes_to_a_slow_bucket_in_parts() {

@@ -1,6 +1,5 @@
-//! Entries that were read from files lately, in memory: the neighbours of a record that was read are usually wanted next.
-//!
-//! Not here: the newest entries, which the log has in memory (`commit_log::view`).
+//! A FIFO cache of entries read from segment files, because adjacent records are usually read next.
+//! The newest entries are cached separately, in `commit_log::view`.
 
 use std::collections::HashMap;
 use std::collections::VecDeque;
@@ -8,19 +7,19 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use raftmq_env::sync::Mutex;
 
-/// Bytes of the entries that are kept: at least the largest send, whose messages are read in many steps.
+/// The cache capacity. It must hold the largest send batch, which is consumed in many reads.
 const BYTES_MAX: usize = 20 << 20;
-/// What keeping an entry costs beside its bytes.
+/// The memory overhead of one cached entry.
 const ENTRY_BYTES: usize = 128;
 
-/// Bodies of entries, by index.
+/// Entry bodies by log index.
 #[derive(Default)]
 pub(crate) struct RecentEntries(Mutex<Entries>);
 
 #[derive(Default)]
 struct Entries {
     bodies: HashMap<u64, Bytes>,
-    /// Oldest first.
+    /// The cached indexes in insertion order.
     order: VecDeque<u64>,
     bytes: usize,
 }
@@ -65,7 +64,7 @@ mod tests {
         assert_eq!(recent.get(99 - 20), None);
         assert!(recent.get(99 - 18).is_some());
         assert!(recent.0.lock().bytes <= BYTES_MAX);
-        // One that is larger than the limit is not kept.
+        // An entry that exceeds the capacity is not cached.
         recent.add(100, vec![0; BYTES_MAX].into());
         assert_eq!((recent.get(100), recent.0.lock().bytes), (None, 0));
     }

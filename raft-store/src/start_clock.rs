@@ -1,8 +1,8 @@
-//! Finds out whether the clock of this process was far ahead of the others' when it started.
+//! Detects whether this node's clock was far ahead of its peers' clocks at startup.
 //!
-//! The leader's time goes into the log, and there it never goes back: after a leader that was a year ahead, every delayed
-//! message would come at once. So a process whose clock was far ahead uses the time of the others. A clock that is behind
-//! does no harm: a new leader continues from the time in its log.
+//! The leader's time is written to the log, where it never decreases. A leader that is a year ahead
+//! would make every delayed message due at once, so a node that is far ahead uses its peers' time
+//! instead. A clock that is behind is harmless: a new leader continues from the log's time.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
@@ -13,21 +13,22 @@ use raftmq_env::PerNode;
 use raftmq_env::time;
 use raftmq_env::time::Instant;
 
-/// Smaller differences are left to time services and operators.
+/// The largest skew that is left to time synchronization and operators to correct.
 const AHEAD_MAX_MS: u64 = 60_000;
 
 static AHEAD_MS: PerNode<AtomicU64> = PerNode::new(AtomicU64::new(0));
 
-/// How far the clock of this machine was ahead of the others' when this process started. 0: not far, or not known yet.
+/// Returns how many milliseconds this node's clock was ahead of its peers' clocks at startup, or 0
+/// if the skew is at most one minute or not known yet.
 pub fn ahead_ms() -> u64 {
     AHEAD_MS.with(|ahead_ms| ahead_ms.load(Ordering::Relaxed))
 }
 
-/// The clock as it was at the start, going on from there.
+/// The wall clock at startup, advanced by the monotonic clock.
 pub(crate) struct StartClock {
     wall: SystemTime,
     read_at: Instant,
-    /// With as many others as are needed, or as there are.
+    /// Whether the clock was compared with enough other voters: a quorum, or all of them.
     pub(crate) is_compared: bool,
 }
 
@@ -36,7 +37,7 @@ impl StartClock {
         Self { wall: time::wall(), read_at: Instant::now(), is_compared: false }
     }
 
-    /// Compares it with the clocks of those other voters that have answered. Returns [`ahead_ms`] when that has changed.
+    /// Compares this clock with the other voters' clocks. Returns the skew when it is first found.
     pub(crate) fn compare(&mut self, others_ms: Vec<u64>, voters: usize) -> Option<u64> {
         let others = voters.saturating_sub(1);
         self.is_compared |= others_ms.len() >= others.min(voters / 2 + 1);
@@ -53,7 +54,7 @@ impl StartClock {
 
 fn ahead_of_majority_ms(own_ms: u64, mut others_ms: Vec<u64>, voters: usize) -> u64 {
     others_ms.sort_unstable();
-    // On the clocks of a majority it is not later than this.
+    // A quorum of the voters' clocks is at or before this time.
     let Some(majority_ms) = others_ms.get(voters / 2) else { return 0 };
     let ahead_ms = own_ms.saturating_sub(*majority_ms);
     if ahead_ms > AHEAD_MAX_MS { ahead_ms } else { 0 }
@@ -63,7 +64,7 @@ fn ahead_of_majority_ms(own_ms: u64, mut others_ms: Vec<u64>, voters: usize) -> 
 mod tests {
     use super::*;
 
-    /// The others may have been down when this node started.
+    /// The peers may have been down when this node started.
     #[test]
     fn a_clock_is_compared_when_enough_others_have_answered() {
         let is_compared = |answers, voters| {

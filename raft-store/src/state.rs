@@ -1,11 +1,11 @@
-//! Derived state in RocksDB: everything the log says, in a form that can be looked up.
+//! The state store: the state machine's data in RocksDB, derived entirely from the log.
 //!
-//! Runs without a write-ahead log: the commit log is the write-ahead log. The applied position lies in
-//! the same atomic write as the changes, so that after a crash the entries after it are applied
-//! again. One column family with a table byte in front of each key: a crash cannot leave tables at
-//! different positions, and the order of their flushes does not matter.
+//! RocksDB's write-ahead log is disabled, because the commit log serves that purpose. The applied
+//! position is written atomically with each entry's changes, so that recovery replays from there
+//! (Raft thesis §5.2). All tables share one column family, with a table id as the first key byte,
+//! so a crash cannot leave them at different positions and flush order does not matter.
 //!
-//! Table 0 is this module's own; all others are the broker's.
+//! Table 0 is reserved for this crate; all other tables belong to the broker.
 
 use std::io;
 use std::ops::Range;
@@ -36,35 +36,35 @@ use raftmq_env::sync::RwLockReadGuard;
 
 const APPLIED_KEY: &[u8] = &[0, 0];
 const MEMBERSHIP_KEY: &[u8] = &[0, 1];
-/// Entries, and bytes of them, after which the tables are flushed, full or not. A start reads every entry
-/// after the last flush, for Raft and to apply it, and what they change fills no memtable for a long time.
+/// The entry count and byte count that force a flush. Startup replays every entry since the last
+/// flush, and the changes alone would take too long to fill a memtable.
 const UNFLUSHED_ENTRIES_MAX: u64 = 4096;
 const UNFLUSHED_BYTES_MAX: u64 = 32 << 20;
-/// Ending of a directory with unusable tables until its removal.
+/// The extension of an unusable state directory that awaits deletion.
 const DISCARDED: &str = "discarded";
 
-/// The last applied position, and the hash of the state there.
+/// The last applied position and the state hash at that position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
     /// The last applied entry.
     pub position: Option<LogPosition>,
-    /// Hash of every change up to it.
+    /// The running hash of all changes up to and including that entry.
     pub state_hash: u64,
-    /// The applied entries that no segment of the manifest has yet.
+    /// The applied entries that are not in a sealed segment yet.
     pub open_segment: OpenSegment,
 }
 
 /// The applied entries that follow the last sealed segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OpenSegment {
-    /// The index of the first of them.
+    /// The index of the segment's first entry.
     pub first_index: u64,
-    /// The size of their frames.
+    /// The total size of the entries' frames.
     pub bytes: u64,
 }
 
 impl Applied {
-    /// Index of the last applied entry; 0 without one.
+    /// Returns the index of the last applied entry, or 0 if there is none.
     pub(crate) fn index(&self) -> u64 {
         self.position.map_or(0, |position| position.index)
     }
@@ -75,17 +75,17 @@ impl Applied {
     }
 }
 
-/// The tables. Readers and the one applier share it.
+/// The RocksDB state store, shared by readers and the single writer that applies entries.
 pub struct StateStore {
-    /// Since a flush was asked for.
+    /// The number of entries applied since the last flush request.
     unflushed_entries: AtomicU64,
     unflushed_bytes: AtomicU64,
-    /// Whether a change waits until a full disk has room.
+    /// Whether a write is blocked on a full disk.
     pub(crate) waits_for_room: AtomicBool,
     tables: RwLock<Option<Tables>>,
 }
 
-/// Changes of one or more entries, written together.
+/// The changes of one or more entries, written atomically.
 #[derive(Default)]
 pub struct Batch {
     writes: Writes,
@@ -95,7 +95,7 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Sets `key` (table byte first) to `value`.
+    /// Sets `key`, whose first byte is the table id, to `value`.
     pub fn put(&mut self, key: &[u8], value: &[u8]) {
         self.note(1, key, value);
         self.writes.put(key, value);
@@ -113,14 +113,14 @@ impl Batch {
         self.writes.delete_range(from, to);
     }
 
-    /// The same for a range that can hold only `keys`: deletes them one by one. The state hash does not depend on which of
-    /// the two was called.
+    /// Removes the range `from..to`, which must contain no keys other than `keys`, using point
+    /// deletes. The state hash changes exactly as with [`Self::delete_range`].
     pub fn delete_range_of(&mut self, from: &[u8], to: &[u8], keys: &[Vec<u8>]) {
         self.note(3, from, to);
         keys.iter().for_each(|key| self.writes.delete(key));
     }
 
-    /// Removes `key` without changing the state hash. Only for keys that no command reads any more.
+    /// Removes `key` without changing the state hash. No command may read the key any more.
     pub fn delete_unhashed(&mut self, key: &[u8]) {
         self.writes.delete(key);
     }
@@ -135,12 +135,12 @@ impl Batch {
         self.manifest_changes.push(Change::Update(update));
     }
 
-    /// Records in the manifest that these entries are lost. The caller removes what points into them.
+    /// Marks `entries` as lost in the manifest. The caller must remove all references to them.
     pub fn lose_entries(&mut self, entries: Range<u64>) {
         self.manifest_changes.push(Change::Lose(entries));
     }
 
-    /// Adds an entry whose frame has `bytes` to the open segment. With a time, the entry seals it.
+    /// Adds a frame of `bytes` to the open segment, and seals the segment if a time is given.
     pub(crate) fn add_entry(&mut self, index: u64, bytes: u64, seals_at_ms: Option<u64>) {
         self.open_segment.bytes += bytes;
         let Some(time_ms) = seals_at_ms else { return };
@@ -157,17 +157,17 @@ impl Batch {
         self.state_hash = xxh3_64_with_seed(value, xxh3_64_with_seed(key, seed));
     }
 
-    /// Hash of everything written so far, this batch included.
+    /// Returns the running hash of all changes, including this batch.
     pub fn state_hash(&self) -> u64 {
         self.state_hash
     }
 }
 
 impl StateStore {
-    /// Opens or creates the tables in `directory`: the newest of its subdirectories.
+    /// Opens the newest generation of the store in `directory`, or creates an empty store.
     ///
     /// # Errors
-    /// RocksDB's, as text.
+    /// Returns the error of the file system or RocksDB.
     pub fn open(directory: &Path) -> io::Result<Self> {
         remove_if_there(&directory.with_extension(DISCARDED))?;
         fs::create_dir_all(directory)?;
@@ -182,21 +182,21 @@ impl StateStore {
         Ok(Self { unflushed_entries, unflushed_bytes, waits_for_room, tables })
     }
 
-    /// Replaces the tables by those in `from`, which moves to `directory`. Readers do not wait for it.
+    /// Moves the database at `from` into `directory` and switches to it without blocking readers.
     pub(crate) fn replace(&self, directory: &Path, from: &Path) -> io::Result<()> {
         let older = generations(directory)?;
         let newest = path_of(directory, older.last().map_or(1, |older| older + 1));
         fs::rename(from, &newest)?;
         fs::File::open(directory)?.sync_all()?;
-        // Tried again and again on a full disk, which must not fill up with what failed.
+        // The call is retried on a full disk, so failed attempts must not accumulate.
         let opened = Tables::open(&newest).inspect_err(|_| drop(remove_if_there(&newest)))?;
         let replaced = self.tables.write().replace(opened);
-        // Closed first: RocksDB must not write into a directory that is being removed.
+        // Close the old database first: RocksDB must not write to a directory being removed.
         drop(replaced);
         older.into_iter().try_for_each(|older| remove_if_there(&path_of(directory, older)))
     }
 
-    /// Counts an applied entry, and begins a flush when there were many.
+    /// Counts an applied entry, and starts a background flush at the unflushed limits.
     pub(crate) fn note_entry(&self, bytes: u64) -> io::Result<()> {
         let entries = self.unflushed_entries.fetch_add(1, Ordering::Relaxed) + 1;
         let bytes = self.unflushed_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
@@ -208,20 +208,20 @@ impl StateStore {
         Ok(())
     }
 
-    /// The value of `key`.
+    /// Returns the value of `key`.
     ///
     /// # Panics
-    /// When RocksDB cannot read: derived state that cannot be read must not be guessed.
+    /// Panics if RocksDB fails to read, because treating the key as absent would be a guess.
     pub fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
         open(&self.tables()).get(key)
     }
 
-    /// Calls `visit` for each key in `from..to` (`to` exclusive), in key order, until it says `false`.
+    /// Calls `visit` for each key in `from..to` in ascending order, until it returns `false`.
     pub fn scan(&self, from: &[u8], to: &[u8], visit: impl FnMut(&[u8], &[u8]) -> bool) {
         open(&self.tables()).scan(from, to, visit);
     }
 
-    /// The last key in `from..to` (`to` exclusive) and its value.
+    /// Returns the last key in `from..to` (`to` exclusive) and its value.
     pub fn last(&self, from: &[u8], to: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
         open(&self.tables()).last(from, to)
     }
@@ -231,30 +231,30 @@ impl StateStore {
         Manifest(self)
     }
 
-    /// How far the tables are.
+    /// Returns the last applied position and the state hash.
     pub fn applied(&self) -> Applied {
         decode_applied(self.get(APPLIED_KEY))
     }
 
-    /// The last membership among the applied entries.
+    /// Returns the last applied membership.
     pub(crate) fn membership(&self) -> io::Result<StoredMembership> {
         decode_membership(self.get(MEMBERSHIP_KEY))
     }
 
-    /// An empty batch that continues the state hash.
+    /// Returns an empty batch whose running hash continues from `state_hash`.
     pub fn batch(&self, state_hash: u64) -> Batch {
         Batch { state_hash, ..Batch::default() }
     }
 
-    /// Writes `batch`, after which the tables stand at `position`.
+    /// Writes `batch` and the applied `position` atomically. Blocks while the disk is full.
     ///
     /// # Errors
-    /// RocksDB's, as text.
+    /// Returns the RocksDB error if the write fails for another reason.
     pub fn write(&self, batch: Batch, position: LogPosition) -> io::Result<Applied> {
         self.write_with(batch, position, None)
     }
 
-    /// Like [`Self::write`], with a changed membership.
+    /// Writes `batch` like [`Self::write`], and also stores `membership` if it is given.
     pub(crate) fn write_with(
         &self,
         mut batch: Batch,
@@ -281,7 +281,8 @@ impl StateStore {
         Ok(Applied { position: Some(position), state_hash, open_segment })
     }
 
-    /// Whether the tables take changes: after a flush failed on a full disk, [`Self::write`] waits.
+    /// Returns whether the store accepts writes. After a flush fails on a full disk,
+    /// [`Self::write`] blocks.
     pub(crate) fn has_room(&self) -> bool {
         let lacks_room =
             open(&self.tables()).write(&Writes::default()).is_err_and(|it| is_full(&it));
@@ -289,38 +290,38 @@ impl StateStore {
         !lacks_room
     }
 
-    /// A consistent copy of the tables in the new directory `to` (hard links). Entries are applied meanwhile: returns the
-    /// last one in the copy, and the membership there.
+    /// Creates a consistent, hard-linked copy in the new directory `to`. Entries are applied
+    /// concurrently, so this returns the applied position and membership of the copy.
     pub(crate) fn checkpoint(&self, to: &Path) -> io::Result<(Applied, StoredMembership)> {
         let tables = self.tables();
-        // Raft does not wait for a snapshot when it ends.
+        // The store may be closed, because Raft's shutdown does not wait for a snapshot build.
         let tables = tables.as_ref().ok_or_else(|| io::Error::other("the node is stopping"))?;
         let mut values = tables.checkpoint(to, &[APPLIED_KEY, MEMBERSHIP_KEY])?.into_iter();
         let mut next = || values.next().flatten();
         Ok((decode_applied(next()), decode_membership(next())?))
     }
 
-    /// Bytes of memory that the tables take, about.
+    /// Returns the approximate memory usage of RocksDB.
     pub(crate) fn memory_bytes(&self) -> u64 {
         open(&self.tables()).memory_bytes()
     }
 
-    /// Brings everything written so far into files.
+    /// Flushes all writes to disk.
     ///
     /// # Errors
-    /// RocksDB's, as text.
+    /// Returns the RocksDB error if the flush fails.
     pub fn flush(&self) -> io::Result<()> {
         open(&self.tables()).flush()
     }
 
-    /// Closes the tables. Nothing may be read afterwards.
+    /// Closes the database. Later reads panic.
     pub(crate) fn close(&self) {
         drop(self.tables.write().take());
     }
 
     fn tables(&self) -> RwLockReadGuard<'_, Option<Tables>> {
-        // A scan may read other keys on the way. A plain `read` would deadlock there with a `replace` that waits for
-        // the scan to end.
+        // A scan callback may read other keys. A non-recursive `read` would then deadlock with a
+        // `replace` that is waiting for the scan.
         self.tables.read_recursive()
     }
 }
@@ -348,11 +349,11 @@ fn decode_membership(value: Option<Vec<u8>>) -> io::Result<StoredMembership> {
 fn open<'a>(tables: &'a RwLockReadGuard<'_, Option<Tables>>) -> &'a Tables {
     match tables.as_ref() {
         Some(tables) => tables,
-        None => panic!("the state tables are closed"),
+        None => panic!("the state store is closed"),
     }
 }
 
-/// Numbers of the tables in `directory`, oldest first. Only the newest are in use.
+/// Returns the generation numbers in `directory`, oldest first. Only the newest is in use.
 fn generations(directory: &Path) -> io::Result<Vec<u64>> {
     let mut generations = Vec::new();
     for item in fs::read_dir(directory)? {
@@ -362,7 +363,7 @@ fn generations(directory: &Path) -> io::Result<Vec<u64>> {
     Ok(generations)
 }
 
-/// Where these tables lie.
+/// Returns the paths of all generations in `directory`.
 pub(crate) fn directories(directory: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(generations(directory)?.into_iter().map(|number| path_of(directory, number)).collect())
 }
@@ -371,7 +372,7 @@ fn path_of(directory: &Path, generation: u64) -> PathBuf {
     directory.join(generation.to_string())
 }
 
-/// Takes all tables in `directory` out of use, in one step: half-deleted tables would not open.
+/// Discards all generations with one atomic rename; a half-deleted database would not open.
 pub(crate) fn discard(directory: &Path) -> io::Result<()> {
     let discarded = directory.with_extension(DISCARDED);
     remove_if_there(&discarded)?;
@@ -390,7 +391,7 @@ mod tests {
 
     use super::*;
 
-    /// Otherwise the process ends at its next snapshot, and does not restart automatically.
+    /// Otherwise the process would exit at its next snapshot without restarting automatically.
     #[test]
     fn tables_without_one_of_their_files_are_made_again() {
         let directory = tempfile::tempdir().unwrap();
@@ -439,7 +440,7 @@ mod tests {
         assert_eq!(generations(&tables).unwrap(), [1]);
     }
 
-    /// On a full disk, Debian's build of RocksDB ends the process with the second line that it cannot write there.
+    /// On a full disk, Debian's RocksDB build aborts on the second failed write to its info log.
     #[test]
     fn rocksdb_keeps_no_log_of_what_it_does() {
         let directory = tempfile::tempdir().unwrap();
@@ -456,7 +457,7 @@ mod tests {
     fn the_manifest_of_the_tables_does_not_grow_with_every_flush() {
         let directory = tempfile::tempdir().unwrap();
         let store = StateStore::open(directory.path()).unwrap();
-        // The manifest has the last key of each new file.
+        // RocksDB's `MANIFEST` records the last key of each new file.
         let key = vec![1; 256 << 10];
         for index in 0..24 {
             let mut batch = store.batch(0);

@@ -1,11 +1,10 @@
-//! Carries committed entries to the broker's [`Apply`] and their changes into the tables.
+//! The openraft state machine, which passes committed entries to the broker's [`Apply`] and writes
+//! their changes to the state store.
 //!
-//! Invariants: entries are applied in log order, once, and not before they are on this node's own disk:
-//! committed is what a majority has, but tables that are ahead of the log after a crash would have lost
-//! what they point to; what an entry changed becomes visible together
-//! with its position; replies go out after the write.
-//!
-//! Not here: what commands mean (`broker`), moving snapshots between nodes (`snapshot`).
+//! - Entries are applied exactly once, in log order.
+//! - An entry is applied only after the local flush. A quorum can commit it without this node, and
+//!   after a crash the state store must not refer to entries that the local log lacks.
+//! - An entry's changes and its position become visible atomically, before the reply is sent.
 
 use std::collections::VecDeque;
 use std::io;
@@ -50,27 +49,27 @@ use crate::types::TypeConfig;
 use raftmq_env::sync::RwLock;
 use raftmq_env::time::Instant;
 
-/// Entries applied before those who wait are woken.
+/// The maximum number of entries applied before waiters are notified.
 const APPLY_ENTRIES_MAX: usize = 64;
 
-/// The number of recent state hashes that a node keeps, to compare them with those of its peers.
+/// The number of recent state hashes that a node keeps for comparison with its peers.
 const HASHES_MAX: usize = 1 << 16;
 
-/// State shared with its readers.
+/// The state that the state machine shares with readers.
 pub struct Shared {
-    /// The tables.
+    /// The state store.
     pub store: Arc<StateStore>,
     pub(crate) recent: RecentEntries,
-    /// The applied position, and the state hashes of consecutive entries that end there.
+    /// The applied position, and the state hashes of the most recent entries up to it.
     applied: RwLock<(Applied, VecDeque<u64>)>,
     directory: PathBuf,
 }
 
 impl Shared {
-    /// Opens the tables in `directory`.
+    /// Opens the state store in `directory`.
     ///
     /// # Errors
-    /// The tables cannot be opened.
+    /// Returns the error of [`StateStore::open`].
     pub fn open(directory: &Path) -> io::Result<Self> {
         let store = Arc::new(StateStore::open(directory)?);
         let (recent, applied, directory) =
@@ -85,7 +84,7 @@ impl Shared {
         *self.applied.write() = (applied, VecDeque::from([applied.state_hash]));
     }
 
-    /// Replaces the tables with a copy of those in `snapshot`.
+    /// Replaces the state store with a copy of `snapshot`.
     pub(crate) fn restore(
         &self,
         snapshots: &SnapshotDirectory,
@@ -120,12 +119,12 @@ impl Shared {
         Ok(())
     }
 
-    /// How far this replica is.
+    /// Returns the last applied position and the state hash.
     pub fn applied(&self) -> Applied {
         self.applied.read().0
     }
 
-    /// Returns the state hash after the entry at `index`, if that is among the recently applied ones.
+    /// Returns the state hash after the entry at `index`, if that entry was applied recently.
     pub(crate) fn state_hash_at(&self, index: u64) -> Option<u64> {
         let (applied, hashes) = &*self.applied.read();
         let age = usize::try_from(applied.position?.index.checked_sub(index)?).ok()?;
@@ -133,7 +132,7 @@ impl Shared {
     }
 }
 
-/// Applies entries to the tables. Raft, a rebuild and an offline recovery all use it.
+/// Applies entries to the state store, for Raft, state rebuilds and offline recovery.
 pub(crate) struct Replica<M: ?Sized = dyn Apply> {
     pub(crate) shared: Arc<Shared>,
     pub(crate) machine: Box<M>,
@@ -141,13 +140,14 @@ pub(crate) struct Replica<M: ?Sized = dyn Apply> {
 }
 
 impl<M: Apply + ?Sized> Replica<M> {
-    /// Loads `machine` from the tables of `shared`.
+    /// Loads `machine` from the state store in `shared`.
     pub(crate) fn new(shared: Arc<Shared>, mut machine: Box<M>) -> io::Result<Self> {
         machine.load(&shared.store);
         Ok(Self { membership: shared.store.membership()?, shared, machine })
     }
 
-    /// Makes `snapshot` the current one, and replaces the state with it. It can take long.
+    /// Makes `snapshot` the current snapshot and restores the state from it. This can block for a
+    /// long time.
     pub(crate) fn install(
         &mut self,
         snapshots: &SnapshotDirectory,
@@ -198,19 +198,19 @@ impl<M: Apply + ?Sized> Replica<M> {
 /// The state machine that openraft drives.
 pub struct StateMachine {
     shared: Arc<Shared>,
-    /// Only a rebuild competes for this lock.
+    /// The lock is contended only during a state rebuild.
     pub(crate) replica: Arc<tokio::sync::Mutex<Replica>>,
     snapshots: SnapshotDirectory,
     log: Option<CommitLog>,
-    /// This node, and where it reports why it must stop.
+    /// The id and description of this node, and the slot for the reason why it must exit.
     own: Option<(NodeId, Node, Arc<OnceLock<String>>)>,
 }
 
 impl StateMachine {
-    /// Drives `machine` over `shared`.
+    /// Creates a state machine that applies entries to `shared` through `machine`.
     ///
     /// # Errors
-    /// The stored membership cannot be read.
+    /// Fails if the stored membership cannot be decoded.
     pub fn new(
         shared: Arc<Shared>,
         machine: Box<dyn Apply>,
@@ -220,12 +220,13 @@ impl StateMachine {
         Ok(Self { shared, replica, snapshots, log: None, own: None })
     }
 
-    /// Applies the entries of `log`: all of them, and none before it is on this node's disk.
+    /// Requires entries to be applied without gaps, and only after `log` has flushed them.
     pub fn apply_after_flush(self, log: CommitLog) -> Self {
         Self { log: Some(log), ..self }
     }
 
-    /// Applies nothing that has a higher feature level than this node, and says so in `refused`.
+    /// Stops at a membership whose feature level exceeds the level of `node`, and stores the reason
+    /// in `refused`.
     pub(crate) fn for_node(
         self,
         node_id: NodeId,
@@ -238,13 +239,13 @@ impl StateMachine {
     fn check_feature_level(&self, membership: &Membership) -> io::Result<()> {
         let Some((node_id, node, refused)) = &self.own else { return Ok(()) };
         feature_level::check(membership, *node_id, node).map_err(|why| {
-            // Only the first reason counts.
+            // Keep the first reason.
             let _ = refused.set(why.clone());
             io::Error::other(why)
         })
     }
 
-    /// Applies entries that came together, then wakes those who wait for them.
+    /// Applies a batch of entries, then notifies the waiters.
     fn apply_chunk(
         &self,
         replica: &mut Replica,
@@ -255,11 +256,11 @@ impl StateMachine {
             // openraft's conformance suite has no log, and applies entries with gaps.
             assert!(
                 self.log.is_none() || entry.log_id.index == next,
-                "entry {} is applied instead of {next}",
+                "applying entry {}, but expected index {next}",
                 entry.log_id
             );
             match (&entry.payload, &self.log) {
-                // Each leader begins with a blank entry, and the group has its id by then.
+                // Each leader starts its term with a blank entry; the group id is known by then.
                 (EntryPayload::Blank, Some(log)) => {
                     group_file::add(&self.shared.directory, log.identity().group_id)
                 }
@@ -298,7 +299,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             if let (Some(log), Some((last, _))) = (&self.log, entries.last()) {
                 log.wait_flushed(last.log_id.index).await;
             }
-            // Here rather than in `apply`, where readers of the state would wait as well.
+            // Wait for disk space here: waiting in `Apply::apply` would block readers too.
             while !self.shared.store.has_room() {
                 tokio::time::sleep(files::FULL_PAUSE).await;
             }
@@ -320,7 +321,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         tracing::info!(last = ?meta.last_log_id, "installing a snapshot");
         let (snapshots, mut replica) =
             (self.snapshots.clone(), self.replica.clone().lock_owned().await);
-        // Large tables take long to copy, open and read: not on a thread that heartbeats need.
+        // Installing a large state store is slow, and must not block threads that send heartbeats.
         raftmq_env::task::spawn_blocking(move || replica.install(&snapshots, &snapshot)).await??;
         metrics::counter!("raftmq_snapshots_installed_total").increment(1);
         Ok(())
@@ -336,7 +337,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             (Ok(Some(newest)), _) if is_usable(&newest) => Some(newest),
             // Raft stops if there is no snapshot for a follower that lacks purged entries.
             (_, Some(log)) if purged.is_some() => {
-                tracing::warn!("there is no snapshot that can be read: building one");
+                tracing::warn!("no readable snapshot; building a new one");
                 self.snapshots.build_again(log, &self.shared.store).await?;
                 self.snapshots.guard_newest()?
             }
@@ -399,7 +400,7 @@ mod tests {
         assert_eq!(snapshot.meta.last_log_id, last.map(types::from_position));
     }
 
-    /// The leader would end as soon as a follower needs one.
+    /// Otherwise the leader would stop as soon as a follower needs a snapshot.
     #[tokio::test]
     async fn a_snapshot_that_is_lost_or_damaged_is_built_again() {
         let directory = tempfile::tempdir().unwrap();
@@ -409,7 +410,7 @@ mod tests {
         log.append(vec![types::entry_frame(&entry)], |result| result.unwrap()).await.unwrap();
         let mut machine = open(directory.path()).apply_after_flush(log.clone());
         apply(&mut machine, 0).await;
-        assert!(machine.get_current_snapshot().await.unwrap().is_none(), "nobody needs one");
+        assert!(machine.get_current_snapshot().await.unwrap().is_none(), "nothing is purged yet");
 
         log.purge(LogPosition { term: 1, index: 0 }).await.unwrap();
         let built = machine.get_current_snapshot().await.unwrap().unwrap();
@@ -424,7 +425,7 @@ mod tests {
         assert_eq!(built.meta.last_log_id, Some(types::log_id(1, 0)));
     }
 
-    /// Raft does not start with a snapshot that is older than its log.
+    /// Raft fails to start if its snapshot is older than the start of its log.
     #[tokio::test]
     async fn no_snapshot_is_left_from_before_the_log() {
         let directory = tempfile::tempdir().unwrap();
@@ -433,7 +434,7 @@ mod tests {
         for index in 0..2 {
             apply(&mut machine, index).await;
             machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
-            // A follower fetches the first one, which therefore stays beside the second.
+            // The guard keeps the first snapshot alive, as if a follower were fetching it.
             guards.push(machine.snapshots.guard_newest().unwrap());
         }
         drop(guards);

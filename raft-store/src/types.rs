@@ -1,4 +1,4 @@
-//! The types openraft is used with, and their wire forms: the only place where they meet.
+//! The openraft type configuration, and all conversions between openraft and wire types.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -23,14 +23,15 @@ use crate::commit_log::format;
 use crate::commit_log::format::Frame;
 use crate::commit_log::format::FrameKind;
 
-/// Number of a node within its group. Given once, never again.
+/// The id of a node within its group. It must never be assigned to a different node.
 pub type NodeId = u64;
 
-/// A member of the group. Its `node_id` is set only on the wire; in memory, the membership's key is the id.
+/// A member of the group. `node_id` is set only on the wire; in memory, the id is the key in the
+/// membership map.
 pub type Node = wire::MemberNode;
 
 openraft::declare_raft_types!(
-    /// One leader per term, bodies as shared bytes.
+    /// The openraft types: one leader per term, as in standard Raft, and shared bytes as bodies.
     pub TypeConfig:
         D = Body,
         R = Reply,
@@ -48,23 +49,24 @@ pub(crate) type StoredMembership = StoredMembershipOf<TypeConfig>;
 pub(crate) type Membership = openraft::Membership<u64, Node>;
 type CommittedLeaderId = <<TypeConfig as RaftTypeConfig>::LeaderId as RaftLeaderId>::Committed;
 
-/// Body of an entry: commands of the broker, opaque here.
+/// The body of a log entry: encoded broker commands, which are opaque to this crate.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Body {
     pub(crate) commands: Bytes,
     /// Whether the entry is the last one of its segment.
     pub(crate) seals: bool,
-    /// What the entry came in, from the log or from a peer, with `commands` in it. It is stored and sent on as it is.
+    /// The encoded frame that contains `commands`, if the entry came from the log or a peer. It is
+    /// stored and replicated without re-encoding.
     frame: Option<Bytes>,
 }
 
 impl Body {
-    /// Of an entry that is in no log yet.
+    /// Creates the body of a new entry.
     pub(crate) fn new(commands: Bytes) -> Self {
         Self { commands, seals: false, frame: None }
     }
 
-    /// Sets whether the entry, which is in no log yet, seals its segment.
+    /// Sets whether the entry seals its segment. Valid only before the entry is appended.
     pub(crate) fn sealing(self, seals: bool) -> Self {
         Self { seals, ..self }
     }
@@ -82,7 +84,7 @@ impl fmt::Display for Body {
     }
 }
 
-/// What applying an entry answered; the broker knows the type behind it.
+/// The result of applying an entry. The broker downcasts it to its concrete type.
 #[derive(Debug)]
 pub struct Reply(pub Option<Box<dyn Any + Send + Sync>>);
 
@@ -94,7 +96,7 @@ pub(crate) fn is_same_place(one: &Node, other: &Node) -> bool {
         && one.volume_id == other.volume_id
 }
 
-/// Returns whether the `recorded` member matches its `current` description of itself.
+/// Returns whether the `recorded` member matches the node's `current` description.
 pub(crate) fn is_up_to_date(recorded: &Node, current: &Node) -> bool {
     is_same_place(recorded, current)
         && recorded.feature_level == current.feature_level
@@ -141,7 +143,7 @@ pub(crate) fn entry_frame(entry: &Entry) -> (LogPosition, Bytes) {
     (LogPosition { term, index }, frame)
 }
 
-/// `raw` is the whole frame.
+/// Converts a decoded frame to an entry. `raw` is the complete encoded frame.
 pub(crate) fn frame_entry((frame, raw): (Frame, Bytes)) -> io::Result<Entry> {
     let payload = match frame.kind {
         FrameKind::Blank => EntryPayload::Blank,
@@ -152,7 +154,7 @@ pub(crate) fn frame_entry((frame, raw): (Frame, Bytes)) -> io::Result<Entry> {
         }),
         FrameKind::Placeholder => {
             let text =
-                format!("entry {} is lost, and cannot be replicated or applied", frame.index);
+                format!("entry {} is lost and cannot be replicated or applied", frame.index);
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         FrameKind::Membership => {
@@ -228,6 +230,6 @@ mod tests {
         let decoded = format::decode_frames(frame.clone()).unwrap().remove(0);
         let (position, again) = entry_frame(&frame_entry(decoded).unwrap());
         assert_eq!((position, &again), (LogPosition { term: 2, index: 7 }, &frame));
-        assert_eq!(again.as_ptr(), frame.as_ptr(), "copied");
+        assert_eq!(again.as_ptr(), frame.as_ptr(), "the frame was copied");
     }
 }

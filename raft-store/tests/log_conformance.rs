@@ -1,6 +1,6 @@
-//! openraft's own conformance suite for storage, on real files.
+//! Runs openraft's storage conformance suite against real files.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where it fails")]
+#![allow(clippy::unwrap_used, reason = "tests may panic on failure")]
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use raftmq_raft_store::state::StateStore;
 use raftmq_raft_store::state_machine::Shared;
 use raftmq_raft_store::state_machine::StateMachine;
 
-/// Counts: the suite only looks at positions and memberships.
+/// A minimal state machine; the suite checks only log positions and memberships.
 struct Counter(u64);
 
 impl Apply for Counter {

@@ -1,6 +1,6 @@
-//! What a start makes of the files a crash, or a damaged disk, left behind.
+//! Tests of commit log recovery after crashes and disk corruption.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where it fails")]
+#![allow(clippy::unwrap_used, reason = "tests may panic on failure")]
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -39,7 +39,7 @@ fn body(index: u64) -> Vec<u8> {
 }
 
 fn entry(index: u64) -> (LogPosition, Bytes) {
-    // Segments have about 16 KiB.
+    // Sealing every 32nd entry gives segments of about 16 KiB.
     let frame = format::encode(1, index, FrameKind::Normal, index % 32 == 31, &body(index));
     (LogPosition { term: 1, index }, frame)
 }
@@ -70,11 +70,11 @@ fn segments(directory: &Path) -> Vec<PathBuf> {
     paths
 }
 
-/// Waits until the writer thread of a dropped log is gone, and has closed its files.
+/// Waits until the writer thread of a dropped log has closed its files.
 fn settle(directory: &Path) {
     let directory = directory.canonicalize().unwrap();
     let is_there = |file: std::io::Result<std::fs::DirEntry>| {
-        // It may have been closed meanwhile.
+        // The descriptor may be closed concurrently.
         std::fs::read_link(file.unwrap().path()).is_ok_and(|path| path.starts_with(&directory))
     };
     while std::fs::read_dir("/proc/self/fd").unwrap().any(is_there) {
@@ -147,7 +147,7 @@ async fn after_a_restart_no_second_vote_is_left_in_a_term() {
     let log = found();
     assert_eq!(log.vote(), Some(vote(4, 2)));
 
-    // A vote in a reserved term is not written: as good as a vote for itself.
+    // A vote in a reserved term is not persisted, so a restart recovers the self-vote.
     log.reserve_term(5).await.unwrap();
     log.store_vote(vote(5, 2)).await.unwrap();
     assert_eq!(log.vote(), Some(vote(5, 2)));
@@ -155,7 +155,7 @@ async fn after_a_restart_no_second_vote_is_left_in_a_term() {
     let log = found();
     assert_eq!(log.vote(), Some(vote(5, OWN_ID)));
 
-    // A reservation that comes late takes nothing back.
+    // A late reservation does not overwrite a persisted vote.
     log.store_vote(vote(6, 3)).await.unwrap();
     log.reserve_term(5).await.unwrap();
     log.reserve_term(6).await.unwrap();
@@ -171,7 +171,7 @@ async fn a_file_of_another_node_is_refused() {
     assert!(matches!(CommitLog::open(other), Err(OpenError::Foreign { node_id: 1, .. })));
 }
 
-/// Usually files that belong to another user.
+/// The usual cause is a file owned by another user.
 #[tokio::test]
 async fn a_file_of_the_log_that_cannot_be_opened_is_named() {
     for name in ["synced", "meta", "00000000000000000000.log"] {
@@ -192,7 +192,7 @@ async fn lost_acknowledged_frames_at_the_end_are_corruption_not_a_torn_tail() {
     let file = std::fs::OpenOptions::new().write(true).open(&path).unwrap();
     file.set_len(length - 10).unwrap();
     assert!(matches!(CommitLog::open(config(directory.path())), Err(OpenError::Lost(_))));
-    assert_eq!(std::fs::metadata(&path).unwrap().len(), length - 10, "nothing was changed");
+    assert_eq!(std::fs::metadata(&path).unwrap().len(), length - 10, "the file must not change");
 }
 
 #[tokio::test]
@@ -206,7 +206,7 @@ async fn a_failed_flush_acknowledges_nothing_and_tells_the_fatal_handler() {
     })
     .unwrap();
     append(&log, 0..5).await;
-    // A directory in the way of the next segment: its creation fails.
+    // A directory with the next segment's name makes creating that segment fail.
     let big = vec![0; 20 << 10];
     let frame = |index| {
         let bytes = format::encode(1, index, FrameKind::Normal, true, &big);
@@ -220,11 +220,11 @@ async fn a_failed_flush_acknowledges_nothing_and_tells_the_fatal_handler() {
         tokio::task::spawn_blocking(move || (outcome.recv().unwrap(), fatal.recv().unwrap()));
     let (failed, reason) = told.await.unwrap();
     assert!(failed && reason.contains(directory.path().to_str().unwrap()), "{reason}");
-    // The writer ends a moment after it has told.
+    // The writer exits shortly after it calls the fatal handler.
     let mut next = 7;
     while log.append(vec![entry(next)], |_| ()).await.is_ok() {
         next += 1;
-        assert!(next < 4000, "something is taken afterwards");
+        assert!(next < 4000, "appends are still accepted after the failure");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
@@ -232,8 +232,8 @@ async fn a_failed_flush_acknowledges_nothing_and_tells_the_fatal_handler() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
-    /// Any flipped bit is either found (at the start or when the entry is read) or lies where nothing
-    /// is stored; a wrong body is never served, and no acknowledged entry silently disappears.
+    /// A flipped bit is detected at startup or on read, or is in unused bytes. A corrupt body is
+    /// never served, and no acknowledged entry disappears silently.
     #[test]
     fn a_flipped_bit_is_never_served(
         which in any::<prop::sample::Index>(),
@@ -259,8 +259,8 @@ proptest! {
     }
 }
 
-/// A reader in the same segment must not take the place where a truncation and new appends are at
-/// work for damage: it asked for something else, which stays.
+/// A reader of retained entries must not report corruption while the rest of the same segment is
+/// truncated and rewritten.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_truncation_does_not_disturb_readers_of_what_stays() {
     let directory = tempfile::tempdir().unwrap();
@@ -288,8 +288,7 @@ async fn a_truncation_does_not_disturb_readers_of_what_stays() {
     }
 }
 
-/// A power cut or a failed flush while a segment is created leaves a file of the right length with
-/// nothing in it.
+/// A power failure or a failed flush during segment creation can leave a zeroed header.
 #[tokio::test]
 async fn a_segment_without_a_header_and_entries_is_deleted() {
     let directory = tempfile::tempdir().unwrap();
@@ -324,19 +323,19 @@ async fn damaged_headers_and_footers_are_made_again() {
         |(path, written): (&PathBuf, &Vec<u8>)| std::fs::read(path).unwrap() == *written;
     let begun = std::time::Instant::now();
     while !closed.iter().zip(&written).all(has_footer) {
-        assert!(begun.elapsed().as_secs() < 60, "a footer was not made again");
+        assert!(begun.elapsed().as_secs() < 60, "a footer was not rebuilt");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
-/// It may be all that is left of a group.
+/// The inspected log may be the group's only remaining copy.
 #[tokio::test]
 async fn a_segment_that_cannot_be_read_does_not_hide_the_others() {
     let directory = tempfile::tempdir().unwrap();
     written(directory.path(), 300).await;
     let unreadable = &segments(directory.path())[1];
     std::fs::remove_file(unreadable).unwrap();
-    // To read a directory fails, as it does with a bad sector. Only one with files has a size everywhere.
+    // Reading a directory fails like a bad sector. The files give it a size on all file systems.
     std::fs::create_dir(unreadable).unwrap();
     (0..100).for_each(|number| {
         std::fs::write(unreadable.join(number.to_string()), []).unwrap();
@@ -394,7 +393,7 @@ async fn a_message_that_ends_like_a_closed_segment_is_kept_whole() {
     written(directory.path(), 20).await;
     let path = segments(directory.path()).pop().unwrap();
     let mut bytes = std::fs::read(&path).unwrap();
-    // No marks, a last index, and where the footer begins.
+    // A forged footer: an empty sparse index, the last log index and the footer offset.
     let end = (bytes.len() + format::FRAME_HEADER_BYTES + 100) as u64;
     let mut footer = [0, 5, end - 32].map(u64::to_le_bytes).concat();
     let checksum = crc32c::crc32c(&footer).to_le_bytes();
@@ -434,7 +433,7 @@ async fn a_newer_format_is_not_called_damage() {
         for can_rejoin in [false, true] {
             let refused = CommitLog::open(LogConfig { can_rejoin, ..config(directory.path()) });
             assert!(matches!(refused, Err(OpenError::OtherVersion { version: 9, .. })));
-            assert!(std::fs::read(&path).unwrap() == bytes, "it was changed");
+            assert!(std::fs::read(&path).unwrap() == bytes, "the file must not change");
         }
         let refused = inspect::inspect(directory.path(), |_| ()).unwrap_err().to_string();
         assert!(refused.contains("format version 9"), "{refused}");
@@ -458,7 +457,7 @@ async fn an_inspection_finds_a_segment_of_another_node() {
     written(directory.path(), 100).await;
     let path = segments(directory.path()).remove(0);
     let mut bytes = std::fs::read(&path).unwrap();
-    // The node id.
+    // Change the node id in the header.
     bytes[8] = 2;
     let checksum = crc32c::crc32c(&bytes[..60]).to_le_bytes();
     bytes[60..64].copy_from_slice(&checksum);
@@ -467,8 +466,8 @@ async fn an_inspection_finds_a_segment_of_another_node() {
     assert_eq!(Vec::from_iter(damages.into_iter().map(|damage| damage.path)), [path]);
 }
 
-/// Whatever is missing or damaged of what a node promised, it opens as a new one, which has promised
-/// nothing, with the entries that are left. Alone in its group, it refuses and changes nothing.
+/// A node that lost acknowledged entries or its vote opens with a new identity and the remaining
+/// entries (Raft thesis, section 3.8). Without peers, it fails to open and changes nothing.
 #[tokio::test]
 async fn a_node_that_lacks_what_it_promised_gives_up_its_identity() {
     type Damage = fn(&Path);
@@ -486,18 +485,18 @@ async fn a_node_that_lacks_what_it_promised_gives_up_its_identity() {
         ("all segments are gone", |directory| {
             segments(directory).iter().for_each(|path| std::fs::remove_file(path).unwrap());
         }),
-        ("the newest segment and the mark are gone", |directory| {
+        ("the newest segment and the checkpoint are gone", |directory| {
             std::fs::remove_file(newest(directory)).unwrap();
             std::fs::remove_file(directory.join("synced")).unwrap();
         }),
         ("the end of the newest segment is gone", cut),
         ("the newest segment is empty", |directory| std::fs::write(newest(directory), []).unwrap()),
-        ("the newest segment is empty and the mark is gone", |directory| {
+        ("the newest segment is empty and the checkpoint is gone", |directory| {
             std::fs::write(newest(directory), []).unwrap();
             std::fs::remove_file(directory.join("synced")).unwrap();
         }),
         ("the vote is gone", |directory| std::fs::remove_file(directory.join("meta")).unwrap()),
-        ("the vote is damaged", |directory| {
+        ("the vote is corrupt", |directory| {
             std::fs::write(directory.join("meta"), [1; 96]).unwrap();
         }),
     ];
@@ -513,7 +512,7 @@ async fn a_node_that_lacks_what_it_promised_gives_up_its_identity() {
         drop(log);
         settle(directory.path());
         damage(directory.path());
-        // The group may have grown or shrunk since the node was configured: without the vote that is not known.
+        // The stored membership overrides a stale configuration, unless the meta file is lost.
         let is_known = !what.starts_with("the vote");
         let can_rejoin = if is_known { !has_others } else { has_others };
         let config = LogConfig { can_rejoin, ..config(directory.path()) };

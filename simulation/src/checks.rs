@@ -1,6 +1,7 @@
-//! What must hold at every moment, checked where it can change.
+//! Safety invariants, checked whenever the relevant state changes.
 //!
-//! The first thing that does not hold ends the run (`trace::violation`).
+//! [`Checks`] observes the nodes and [`History`] records what the clients did. The first violation
+//! ends the run (see `trace::violation`).
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -32,7 +33,8 @@ use crate::plan::Fault;
 use crate::plan::Feature;
 use crate::plan::Plan;
 
-/// What is known of the group's log and state, whoever told it.
+/// The invariant checker, which merges the observations from all nodes into one model of the log
+/// and the state.
 #[derive(Default)]
 pub struct Checks {
     known: Mutex<Known>,
@@ -41,11 +43,11 @@ pub struct Checks {
 #[derive(Default)]
 struct Known {
     disks: Vec<Disk>,
-    /// By index: every committed entry that carries commands.
+    /// Every committed entry that contains commands, by index.
     committed: BTreeMap<u64, Committed>,
-    /// By message id: index of the entry that first carried it.
+    /// The index of the first entry that contains each message, by message id.
     stored: BTreeMap<String, u64>,
-    /// By index: the ids of the messages whose records the entry holds.
+    /// The ids of the messages whose records each entry contains, by index.
     records: BTreeMap<u64, Vec<String>>,
     /// The number of disks that must have a committed entry.
     quorum: usize,
@@ -53,21 +55,21 @@ struct Known {
     retention_ms: u64,
     /// The highest index before which retention has deleted messages.
     trimmed_before: u64,
-    /// The node whose state is made wrong on purpose, and whether that has happened.
+    /// The node that gets an injected state divergence, and whether it has been injected yet.
     diverging: Option<(u64, bool)>,
-    /// The last index that such a node has applied.
+    /// The last index that a diverged node has applied.
     diverged_until: u64,
-    /// By term.
+    /// The leader of each term.
     leaders: BTreeMap<u64, u64>,
-    /// The latest time in the log, milliseconds since 1970.
+    /// The latest timestamp in the log, as Unix time in milliseconds.
     time_ms: u64,
-    /// Snapshots that were installed.
+    /// The number of installed snapshots.
     installed: u64,
-    /// By node: what its present incarnation said last.
+    /// The last status of each node's current incarnation.
     seen: BTreeMap<u64, Seen>,
-    /// By node: the id of its volume, as it said last.
+    /// The last reported volume id of each node.
     volumes: BTreeMap<u64, String>,
-    /// Acknowledged means flushed.
+    /// Whether entries are flushed before they are acknowledged.
     flushed: bool,
 }
 
@@ -118,13 +120,13 @@ impl Known {
         let age_ms = now_ms.saturating_sub(entry.time_ms);
         if age_ms < self.retention_ms {
             trace::violation(format_args!(
-                "retention deletes entry {last} after {age_ms} ms, and must keep it for {} ms",
+                "retention deleted entry {last} after {age_ms} ms, but must keep it for {} ms",
                 self.retention_ms
             ));
         }
     }
 
-    /// Forgets the entries from `index` on.
+    /// Removes the entries from `index` onwards.
     fn truncate(&mut self, index: u64) {
         self.committed.split_off(&index);
         self.records.split_off(&index);
@@ -145,17 +147,17 @@ struct Seen {
     term: u64,
     committed: u64,
     applied: u64,
-    /// How often in a row its positions were out of order.
+    /// The number of consecutive status reports whose log indexes were out of order.
     disorder: u64,
 }
 
-/// Looks at a node in a row that may find its positions out of order.
+/// The number of consecutive status reports that may have log indexes out of order.
 const DISORDER_MAX: u64 = 40;
-/// There while a snapshot is taken over. The tables are ahead of the log then, for as long as the disk takes to
-/// move all segments.
+/// A marker file that exists while a received snapshot is being installed. The state store is then
+/// ahead of the log until all segments have been moved.
 const TAKEN_OVER: &str = "incoming/COMPLETE";
 
-/// A key in no table of the broker.
+/// A key outside all of the broker's key ranges, written to inject a state divergence.
 const WRONG_KEY: &[u8] = &[200];
 
 impl Checks {
@@ -179,13 +181,14 @@ impl Checks {
         self.known.lock().quorum = quorum;
     }
 
-    /// Returns a state machine for an offline recovery. What it applies becomes the committed log.
+    /// Returns a state machine for offline recovery. The entries that it applies become the
+    /// committed log.
     pub fn watch_recovery(self: &Arc<Self>) -> Box<dyn Recover> {
         let machine = Applier::for_recovery();
         Box::new(WatchedRecovery { checks: self.clone(), machine, has_skipped: false })
     }
 
-    /// Forgets the old group, after a recovery has made a new one of its entries.
+    /// Resets the leaders and the quorum after a recovery has created a new group from the old log.
     pub fn begin_group(&self) {
         let mut known = self.known.lock();
         known.leaders.clear();
@@ -198,7 +201,7 @@ impl Checks {
         known.records.range(entries).map(|(index, ids)| (*index, ids.clone())).collect()
     }
 
-    /// Returns the last committed entry that `disk` has intact.
+    /// Returns the index of the last committed entry that is intact on `disk`.
     pub fn last_committed_on(&self, disk: &Disk) -> u64 {
         let known = self.known.lock();
         let is_committed = |(index, term): &(u64, u64)| {
@@ -213,57 +216,57 @@ impl Checks {
         self.known.lock().trimmed_before
     }
 
-    /// Makes the next entry that this node applies write a wrong row, or ends that fault.
+    /// Makes the next entry that `node_id` applies write a spurious key. `None` clears the fault.
     pub fn diverge(&self, node_id: Option<u64>) {
         self.known.lock().diverging = node_id.map(|node_id| (node_id, false));
     }
 
-    /// Returns whether that row has been written.
+    /// Returns whether the spurious key of [`Self::diverge`] has been written.
     pub fn has_diverged(&self) -> bool {
         self.known.lock().diverging.is_some_and(|(_, has_happened)| has_happened)
     }
 
-    /// Returns the last index at which some node may have had a wrong state.
+    /// Returns the last index at which a node may have had a diverged state.
     pub fn diverged_until(&self) -> u64 {
         self.known.lock().diverged_until
     }
 
-    /// Lets `machine` be watched as it applies.
+    /// Wraps `machine` so that every entry that it applies is checked.
     pub fn watch(self: &Arc<Self>, process: &Process, machine: Box<dyn Apply>) -> Box<dyn Apply> {
         Box::new(Watched { checks: self.clone(), process: process.clone(), machine, loaded: false })
     }
 
-    /// Index of the entry in which the message was first stored, if it is committed.
+    /// Returns the index of the first committed entry that contains the message.
     pub fn stored_at(&self, message_id: &str) -> Option<u64> {
         self.known.lock().stored.get(message_id).copied()
     }
 
-    /// Whether what is acknowledged is on the disks of a majority.
+    /// Returns whether acknowledged entries are guaranteed to be flushed on a quorum.
     pub fn is_flushed(&self) -> bool {
         self.known.lock().flushed
     }
 
-    /// Entries applied so far.
+    /// Returns the number of entries applied so far.
     pub fn committed_count(&self) -> usize {
         self.known.lock().committed.len()
     }
 
-    /// The latest time in the log, milliseconds since 1970.
+    /// Returns the latest timestamp in the log, as Unix time in milliseconds.
     pub fn time_ms(&self) -> u64 {
         self.known.lock().time_ms
     }
 
-    /// Terms that had a leader.
+    /// Returns the number of terms that had a leader.
     pub fn leader_count(&self) -> usize {
         self.known.lock().leaders.len()
     }
 
-    /// Snapshots that were installed.
+    /// Returns the number of installed snapshots.
     pub fn installed(&self) -> u64 {
         self.known.lock().installed
     }
 
-    /// The id of the volume of a node, as it said last.
+    /// Returns the last volume id that the node reported.
     pub fn volume_id(&self, node_id: u64) -> String {
         self.known.lock().volumes.get(&node_id).cloned().unwrap_or_default()
     }
@@ -279,9 +282,10 @@ impl Checks {
         if is_wrong {
             known.diverged_until = known.diverged_until.max(index);
         }
-        // A state hash of 0 is unknown.
+        // A state hash of 0 means that the hash is unknown.
         let entry = Committed { state: if is_wrong { 0 } else { state }, ..entry };
-        // What no disk held when the power went may be replaced, by all.
+        // With asynchronous flushing, a power loss can drop an entry from all disks, and a later
+        // term then replaces it.
         if !known.flushed && known.committed.get(&index).is_some_and(|it| it.term < entry.term) {
             known.committed.split_off(&index);
         }
@@ -289,7 +293,7 @@ impl Checks {
             let state = if before.state == 0 || is_wrong { before.state } else { state };
             if *before != (Committed { state, ..entry }) {
                 trace::violation(format_args!(
-                    "node {} applies {entry:x?} at index {index}, where {before:x?} was applied",
+                    "node {} applied {entry:x?} at index {index}, which conflicts with {before:x?}",
                     process.node_id()
                 ));
             }
@@ -299,14 +303,15 @@ impl Checks {
         let holding = known.disks.iter().filter(holds).count();
         if known.flushed && holding < known.quorum {
             trace::violation(format_args!(
-                "entry {index} of term {} counts as committed and is on {holding} disks instead of {}",
+                "entry {index} of term {} is committed but durable on only {holding} disks; the \
+                 quorum is {}",
                 position.term, known.quorum
             ));
         }
         known.add(index, entry, body);
     }
 
-    /// What a node says of itself.
+    /// Checks a node's status report: one leader per term, monotonic progress, ordered log indexes.
     pub fn status(&self, process: &Process, status: &raftmq_proto::raftmq::NodeStatusResponse) {
         let mut known = self.known.lock();
         let node_id = process.node_id();
@@ -315,7 +320,7 @@ impl Checks {
             let leader = *known.leaders.entry(status.term).or_insert(node_id);
             if leader != node_id {
                 trace::violation(format_args!(
-                    "nodes {leader} and {node_id} both lead in term {}",
+                    "nodes {leader} and {node_id} are both leader in term {}",
                     status.term
                 ));
             }
@@ -331,12 +336,12 @@ impl Checks {
             applied: status.applied_index,
             disorder: seen.disorder,
         };
-        // A rebuild applies the entries after a peer's snapshot again.
+        // A rebuild reapplies the entries that follow a peer's snapshot.
         let is_rebuilding = status.trouble.contains("rebuilding its state");
         let goes_back = now.committed < seen.committed || now.applied < seen.applied;
         if now.term < seen.term || goes_back && !is_rebuilding {
             trace::violation(format_args!(
-                "node {node_id} goes back: term {} to {}, committed {} to {}, applied {} to {}",
+                "node {node_id} regressed: term {} to {}, committed {} to {}, applied {} to {}",
                 seen.term, now.term, seen.committed, now.committed, seen.applied, now.applied
             ));
         }
@@ -349,7 +354,7 @@ impl Checks {
         seen.disorder = if is_well { 0 } else { seen.disorder + 1 };
         if seen.disorder > DISORDER_MAX {
             trace::violation(format_args!(
-                "node {node_id} has positions out of order: message first {}, raft first {}, \
+                "node {node_id} has log indexes out of order: log start {}, first unpurged {}, \
                  applied {}, last {}",
                 status.message_first_index,
                 status.raft_first_index,
@@ -359,7 +364,7 @@ impl Checks {
         }
     }
 
-    /// At the end: the logs of all disks agree with each other up to what is applied.
+    /// Checks, at the end of a run, that the log on each disk matches the applied entries.
     pub fn logs_match(&self, node_ids: impl Iterator<Item = u64>) {
         let known = self.known.lock();
         for number in node_ids {
@@ -369,7 +374,7 @@ impl Checks {
                     && (entry.term > term || entry.term < term && known.flushed)
                 {
                     trace::violation(format_args!(
-                        "disk {number} holds index {index} of term {term}, committed was term {}",
+                        "disk {number} has term {term} at index {index}, but term {} was committed",
                         entry.term
                     ));
                 }
@@ -412,7 +417,7 @@ impl Apply for Watched {
     }
 
     fn load(&mut self, store: &StateStore) {
-        // Tables are loaded at a start, and again when a snapshot has replaced them.
+        // The state store is loaded once at startup, and again whenever a snapshot replaces it.
         if std::mem::replace(&mut self.loaded, true) {
             self.checks.known.lock().installed += 1;
         }
@@ -431,7 +436,7 @@ impl Apply for Watched {
 struct WatchedRecovery {
     checks: Arc<Checks>,
     machine: Box<dyn Recover>,
-    /// After a missing entry, the state differs from that of the old group.
+    /// Whether a missing entry was skipped. The state then differs from the old group's state.
     has_skipped: bool,
 }
 
@@ -458,16 +463,17 @@ impl Apply for WatchedRecovery {
                     before.state = 0;
                 } else if ![0, state].contains(&before.state) {
                     trace::violation(format_args!(
-                        "a recovery reaches another state at index {index}"
+                        "recovery produced a different state at index {index}"
                     ));
                 }
             }
-            // The sources lack the rest of the committed log.
+            // The recovery sources lack the rest of the committed log.
             _ => {
                 let newer = known.committed.iter().find(|(_, it)| it.term > entry.term);
                 let end = newer.map_or(index, |(newer, _)| index.min(*newer));
                 known.truncate(end);
-                // The last entry of a recovery is written after these checks, so its hash is not final.
+                // The last entry of a recovery is written after these checks, so its hash is not
+                // final.
                 known.add(index, Committed { state: 0, ..entry }, body);
             }
         }
@@ -498,59 +504,62 @@ impl Recover for WatchedRecovery {
     }
 }
 
-/// A transaction of one message, as its producer has it.
+/// The producer's view of a transactional message.
 pub struct Transaction {
-    /// It is to be committed.
+    /// Whether the producer decided to commit.
     pub commits: bool,
-    /// The producer has said so to a broker, or is about to.
+    /// Whether the producer has sent its decision to a broker, or is about to.
     pub said: bool,
 }
 
-/// What clients did and were told.
+/// The requests that clients made and the responses that they received.
 #[derive(Default)]
 pub struct History {
-    /// Message ids that were sent, with the number of attempts.
+    /// The ids of all sent messages, with the number of attempts.
     pub sent: BTreeMap<String, u64>,
-    /// Those that are halves of transactions.
+    /// The transactional (half) messages, by message id.
     pub transactions: BTreeMap<String, Transaction>,
-    /// Those whose send was acknowledged, with the offset that was told; negative: in no queue yet. Without those that
-    /// are rolled back.
+    /// The offset returned for each acknowledged send, or a negative value if the message was not
+    /// in a queue yet. Messages whose transaction is rolled back are excluded.
     pub acknowledged: BTreeMap<String, i64>,
-    /// The messages of the lite topics and of the compacted topic, which no consumer reads. The latter have a key.
+    /// The messages of the lite topics and the compacted topic, which no consumer reads. Only
+    /// messages of the compacted topic have a key.
     pub unread: BTreeMap<String, Option<String>>,
     /// The messages in entries whose loss an operator has accepted.
     pub lost: BTreeSet<String>,
     /// Whether a recovery has skipped an entry, which may have ended a transaction.
     pub has_gaps: bool,
-    /// Those whose consumption was acknowledged.
+    /// The messages that a consumer acknowledged successfully.
     pub consumed: BTreeSet<String>,
-    /// By message group: offset of the message that was consumed last. Empty if the consumer group is not FIFO.
+    /// The offset of the last consumed message of each message group. Empty unless the consumer
+    /// group is FIFO.
     pub last_consumed: BTreeMap<String, i64>,
-    /// Those for which there was no answer to that.
+    /// The messages whose consumer acknowledgement had an unknown outcome.
     pub perhaps_consumed: BTreeSet<String>,
-    /// Calls of clients, and those without an outcome.
+    /// The number of client requests.
     pub calls: u64,
-    /// See above.
+    /// The number of client requests with an unknown outcome.
     pub unknown: u64,
 }
 
 impl History {
-    /// Checks a message that has come to a consumer, when the latest time in the log was `time_ms`.
+    /// Checks a message that a consumer received when the latest timestamp in the log was
+    /// `time_ms`.
     pub fn received(&self, message: &v2::SystemProperties, time_ms: u64) {
         let id = &message.message_id;
         let due_ms = message
             .delivery_timestamp
             .map_or(0, |due| due.seconds as u64 * 1000 + due.nanos as u64 / 1_000_000);
         if due_ms > time_ms {
-            trace::violation(format_args!("message {id} came {} ms early", due_ms - time_ms));
+            trace::violation(format_args!("message {id} arrived {} ms early", due_ms - time_ms));
         }
         if !self.has_gaps && self.transactions.get(id).is_some_and(|it| !it.commits || !it.said) {
-            trace::violation(format_args!("message {id} came, and its producer did not commit it"));
+            trace::violation(format_args!("uncommitted transactional message {id} was delivered"));
         }
         let last = message.message_group.as_ref().and_then(|group| self.last_consumed.get(group));
         if let Some(last) = last.filter(|last| message.queue_offset() <= **last) {
             trace::violation(format_args!(
-                "message {id} came after its message group was consumed up to offset {last}"
+                "message {id} was delivered after its message group was consumed to offset {last}"
             ));
         }
     }

@@ -1,4 +1,5 @@
-//! The nodes of a run: started, watched, started again after they died.
+//! The simulated nodes of a run. A supervisor task starts each node, monitors it and restarts it
+//! after a crash.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -27,16 +28,17 @@ use crate::plan::Feature;
 use crate::plan::Plan;
 use crate::votes;
 
-/// Part of the reason when nothing is free on a disk: then a node ends, as docs/operator-commands.md says.
+/// Part of the error message for a full disk, on which a node exits (see
+/// `docs/operator-commands.md`).
 const FULL_DISK: &str = "no storage space";
 
-/// How often nodes are asked for their status.
+/// The interval at which node status is polled.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// When producers are asked how a transaction ended, and how often.
+/// The delay before the first transaction check, and the interval between checks.
 const TRANSACTION_CHECK: Duration = Duration::from_secs(2);
 
-/// A node this close to the leader has caught up.
+/// A node that is at most this many entries behind the leader counts as caught up.
 const CAUGHT_UP_ENTRIES: u64 = 256;
 
 /// The number of nodes that can replace a member in one run.
@@ -53,7 +55,7 @@ pub struct Cluster {
     nodes: Vec<Mutex<Slot>>,
     /// The nodes that should run, in ascending order.
     members: Mutex<Vec<u64>>,
-    /// While this is set, no node starts.
+    /// Whether nodes are prevented from starting.
     is_stopped: AtomicBool,
 }
 
@@ -62,20 +64,20 @@ struct Slot {
     process: Option<Process>,
     broker: Option<Arc<SimulatedBroker>>,
     death: Death,
-    /// A fault keeps it from doing its part, though it runs.
+    /// Whether a fault keeps the running node from participating in the group.
     troubled: bool,
-    /// It was a voter when somebody last led, and has lost nothing since.
+    /// Whether the node was a voter when the group last had a leader and has lost no data since.
     votes: bool,
 }
 
-/// What happens when a node next dies.
+/// The parameters of a node's next crash.
 #[derive(Clone, Copy, Debug)]
 pub struct Death {
-    /// The host loses its power.
+    /// Whether the host loses power, and with it unflushed data.
     pub power_lost: bool,
-    /// Time until the next start.
+    /// The time until the node restarts.
     pub down: Duration,
-    /// What its disk loses meanwhile.
+    /// The data that the disk loses while the node is down.
     pub loss: Loss,
 }
 
@@ -87,7 +89,7 @@ impl Default for Death {
 }
 
 impl Cluster {
-    /// Nodes that are not running yet.
+    /// Creates the nodes without starting them.
     pub fn new(plan: Plan) -> Arc<Self> {
         let disks: Vec<Disk> =
             (0..plan.node_count + SPARE_NODES).map(|_| Disk::default()).collect();
@@ -130,33 +132,33 @@ impl Cluster {
         Some(node_id)
     }
 
-    /// Kills a node for good.
+    /// Kills a node permanently.
     pub fn retire(&self, node_id: u64) {
         self.members.lock().retain(|id| *id != node_id);
-        self.kill(node_id, Death::default(), "it is replaced");
+        self.kill(node_id, Death::default(), "replaced");
     }
 
-    /// Kills all nodes, runs `work`, and lets them start again.
+    /// Kills all nodes, runs `work`, and then lets the nodes restart.
     pub async fn while_stopped<T>(&self, work: impl Future<Output = T>) -> T {
         self.is_stopped.store(true, Ordering::Relaxed);
         let power_lost = draw().once_in(2);
         for node_id in self.ids() {
-            self.kill(node_id, Death { power_lost, ..Death::default() }, "the whole group stops");
+            self.kill(node_id, Death { power_lost, ..Death::default() }, "whole group stopped");
         }
-        // Every request of a client has ended by then.
+        // Wait until all client requests have timed out.
         tokio::time::sleep(Duration::from_secs(6)).await;
         let result = work.await;
         self.is_stopped.store(false, Ordering::Relaxed);
         result
     }
 
-    /// Forgets what a node has promised, because its data directory was replaced.
+    /// Forgets a node's vote and voter status, because its data directory was replaced.
     pub fn forget(&self, node_id: u64) {
         self.slot(node_id).votes = false;
         votes::forget(node_id);
     }
 
-    /// Returns the value of `tier_to`.
+    /// Returns the `tier_to` setting: the object store location, if tiered storage is enabled.
     pub fn tier_to(&self) -> Option<String> {
         let place = self.storage.directory().join("tier");
         self.plan.has(Feature::Tiering).then(|| place.display().to_string())
@@ -171,23 +173,23 @@ impl Cluster {
         self.nodes[node_id as usize - 1].lock()
     }
 
-    /// Process and broker of a node that is up.
+    /// Returns the process and the broker of a node, if it is up.
     pub fn node(&self, node_id: u64) -> Option<(Process, Arc<SimulatedBroker>)> {
         let slot = self.slot(node_id);
         Some((slot.process.clone()?, slot.broker.clone()?))
     }
 
-    /// The process of a node, also of one that is starting.
+    /// Returns the process of a node, even if the node is still starting.
     pub fn process(&self, node_id: u64) -> Option<Process> {
         self.slot(node_id).process.clone()
     }
 
-    /// The disk of a node.
+    /// Returns the disk of a node.
     pub fn disk(&self, node_id: u64) -> Disk {
         self.slot(node_id).disk.clone()
     }
 
-    /// Nodes that serve as leader, as far as they know.
+    /// Returns the first node that considers itself the serving leader.
     pub fn leader(&self) -> Option<u64> {
         let leads = |node_id: &u64| {
             self.node(*node_id).is_some_and(|(_, broker)| broker.leading_term().is_some())
@@ -195,12 +197,13 @@ impl Cluster {
         self.ids().find(leads)
     }
 
-    /// Notes that a fault keeps a node from doing its part, or no longer does.
+    /// Records whether a fault keeps a node from participating in the group.
     pub fn set_troubled(&self, node_id: u64, troubled: bool) {
         self.slot(node_id).troubled = troubled;
     }
 
-    /// Notes who votes, if somebody leads. Tells whether every node is up and does.
+    /// Records which nodes are voters, if there is a leader. Returns whether every node is up,
+    /// caught up and a voter.
     pub fn count_voters(&self) -> bool {
         let Some((_, leader)) = self.leading() else {
             return false;
@@ -209,7 +212,7 @@ impl Cluster {
         let applied = leader.raft().status().applied_index;
         let mut all = true;
         for node_id in self.ids() {
-            // A node that catches up takes itself for what it once was.
+            // A node that is still catching up reports an outdated membership.
             let votes = members.iter().any(|member| member.node_id == node_id && member.voter)
                 && self.node(node_id).is_some_and(|(_, broker)| {
                     let status = broker.raft().status();
@@ -221,7 +224,7 @@ impl Cluster {
         all
     }
 
-    /// Whether enough voters for a majority run, and nothing keeps them from doing their part.
+    /// Returns whether a quorum of voters is running and not impaired by a fault.
     pub fn is_healthy(&self) -> bool {
         let healthy = self.ids().filter(|node_id| {
             let slot = self.slot(*node_id);
@@ -230,12 +233,12 @@ impl Cluster {
         healthy.count() as u64 > self.plan.node_count / 2
     }
 
-    /// Sets what happens when a node next dies, whenever that is.
+    /// Sets the parameters of a node's next crash, whenever it happens.
     pub fn arrange(&self, node_id: u64, death: Death) {
         self.slot(node_id).death = death;
     }
 
-    /// Ends the process of a node.
+    /// Kills the process of a node.
     pub fn kill(&self, node_id: u64, death: Death, why: &str) {
         self.arrange(node_id, death);
         net::set_power(node_id, !death.power_lost);
@@ -244,7 +247,8 @@ impl Cluster {
         }
     }
 
-    /// Whether every node is up, a voter, and of one mind with the others.
+    /// Returns whether every node is up, is a voter, and has the same applied index, state hash and
+    /// last log index.
     pub fn agrees(&self) -> bool {
         let mut first = None;
         self.ids().all(|node_id| {
@@ -255,7 +259,7 @@ impl Cluster {
         })
     }
 
-    /// Keeps a node running: starts it, and again whenever it died.
+    /// Starts a node and restarts it whenever it dies, until it is retired.
     pub async fn supervise(self: Arc<Self>, node_id: u64) {
         let disk = self.disk(node_id);
         let mut left: Option<Left> = None;
@@ -282,12 +286,12 @@ impl Cluster {
                 slot.broker = None;
                 std::mem::take(&mut slot.death)
             };
-            // Power is lost with the changes of the disk, which crash at their n-th.
+            // A crash at the n-th disk operation bypasses `kill`, so cut the power here too.
             if death.power_lost {
                 net::set_power(node_id, false);
             }
             let mut remains = Left {
-                // Otherwise the group may continue without the last ones.
+                // With asynchronous flushing, the group may continue without the last entries.
                 last_index: log_file::last_index(&disk)
                     .filter(|_| self.plan.flush == FlushMode::Sync),
                 promised: votes::promised(node_id),
@@ -307,7 +311,8 @@ impl Cluster {
         }
     }
 
-    /// Checks what a start made of what was left behind.
+    /// Checks the outcome of a start against the state before the crash, and starts monitoring the
+    /// node.
     fn started(
         self: &Arc<Self>,
         process: &Process,
@@ -319,19 +324,19 @@ impl Cluster {
         let broker = match started {
             Ok(broker) => broker,
             Err(error) if error.to_string().contains(FAILED_FLUSH) => {
-                self.kill(node_id, Death::default(), "its disk fails as it starts");
+                self.kill(node_id, Death::default(), "disk failure during startup");
                 return;
             }
             Err(error) => {
                 if !loss.breaks_promise() {
                     trace::violation(format_args!(
-                        "node {node_id} refuses to start, and nothing that it promised is missing: \
+                        "node {node_id} failed to start although it lost no log entry or vote: \
                          {error}"
                     ));
                 }
-                // What an operator does then.
+                // Wipe the disk, as an operator would.
                 let death = Death { loss: Loss::Everything, ..Death::default() };
-                self.kill(node_id, death, "it refuses to start");
+                self.kill(node_id, death, "failed to start");
                 return;
             }
         };
@@ -345,17 +350,17 @@ impl Cluster {
         let ending = process.clone();
         tokio::spawn(process.run(async move {
             let why = broker.raft().failed().await.to_string();
-            // The product's process ends then, as it must when its disk does not do its part.
+            // A real broker exits when its disk fails or is full.
             if why.contains(FAILED_FLUSH) || why.contains(FULL_DISK) {
-                ending.kill(&format!("its Raft has ended: {why}"));
+                ending.kill(&format!("Raft stopped: {why}"));
                 return;
             }
-            trace::violation(format_args!("Raft of node {node_id} ends by itself: {why}"));
+            trace::violation(format_args!("Raft stopped unexpectedly on node {node_id}: {why}"));
         }));
     }
 }
 
-/// What a node must still know after its death.
+/// The durable state that a node must still have after a crash.
 struct Left {
     last_index: Option<u64>,
     promised: Option<VoteRecord>,
@@ -366,24 +371,24 @@ struct Left {
 impl Left {
     fn check(&self, node_id: u64, broker: &SimulatedBroker) {
         let group = broker.raft();
-        // Somebody new has promised nothing. The group takes it in as such.
+        // A node with a new volume id rejoins as a new member and is not bound by the old state.
         if group.status().volume_id != self.volume_id {
             return;
         }
         if self.loss == Loss::NewestEntry {
-            trace::violation(format_args!("node {node_id} starts with a damaged log"));
+            trace::violation(format_args!("node {node_id} started with a corrupt log"));
         }
         let last = group.log().last().map(|last| last.index);
         if last < self.last_index {
             trace::violation(format_args!(
-                "node {node_id} lost {:?}: it had flushed its log up to {:?}, ends at {last:?}, and \
-                 goes on as a voter",
+                "node {node_id} lost {:?}: its log was flushed up to {:?} but ends at {last:?}, \
+                 and it is still a voter",
                 self.loss, self.last_index
             ));
         }
         let vote = group.log().vote();
-        // Following a leader promises nothing about votes in its term. Who has voted for itself, or starts as
-        // if it had, votes for nobody else.
+        // Following a leader places no constraint on votes in that term. A node that has voted for
+        // itself, or restarts as if it had, cannot vote for another node.
         let kept = |promised: VoteRecord| {
             vote.is_some_and(|vote| {
                 vote.term > promised.term
@@ -398,14 +403,15 @@ impl Left {
             && !kept(promised)
         {
             trace::violation(format_args!(
-                "node {node_id} lost {:?}: it promised {promised:?} and starts with {vote:?}",
+                "node {node_id} lost {:?}: it persisted {promised:?} but started with {vote:?}",
                 self.loss
             ));
         }
     }
 }
 
-/// Why a node starts again that has what others lost.
+/// Part of the error message with which a node exits when it has committed entries that the rest of
+/// the group lost.
 const LOST_ENTRIES: &str = "the group has lost entries";
 
 async fn start(cluster: Arc<Cluster>, process: Process) -> Result<SimulatedBroker, StartError> {
@@ -416,16 +422,17 @@ async fn start(cluster: Arc<Cluster>, process: Process) -> Result<SimulatedBroke
         let why = error.to_string();
         let is_lost = flush == FlushMode::Async && why.contains(LOST_ENTRIES);
         if !is_lost && !why.contains(FAILED_FLUSH) {
-            trace::violation(format_args!("{dying:?} ends itself: {why}"));
+            trace::violation(format_args!("{dying:?} exited with a fatal error: {why}"));
         }
-        dying.kill(&format!("it ends itself: {error}"));
+        dying.kill(&format!("fatal error: {error}"));
     });
     let checks = cluster.checks.clone();
     let watched = process.clone();
     SimulatedBroker::start(config, on_fatal, move |machine| checks.watch(&watched, machine)).await
 }
 
-/// Of a process that takes itself for `node_id`; for a real member, that is its host.
+/// Returns the configuration of a process that claims `node_id`. For a real member, the host number
+/// equals the node id.
 pub fn config(cluster: &Cluster, process: &Process, node_id: u64) -> Config {
     let (plan, host) = (&cluster.plan, process.node_id());
     let address = |host: u64, port: u16| format!("node-{host}:{port}");
@@ -451,15 +458,15 @@ pub fn config(cluster: &Cluster, process: &Process, node_id: u64) -> Config {
         timing: plan.timing.clone(),
         transaction_timeout: TRANSACTION_CHECK,
         transaction_check_interval: TRANSACTION_CHECK,
-        // No transaction is given up.
+        // Check transactions indefinitely instead of rolling them back.
         transaction_check_max: 0,
         ..Config::single(process.directory())
     }
 }
 
-/// Looks at a node as long as it lives.
+/// Polls and checks the status of a node for as long as it runs.
 async fn watch(cluster: Arc<Cluster>, process: Process, broker: Arc<SimulatedBroker>) {
-    // Not all at the same moment.
+    // Stagger the polls of different nodes.
     tokio::time::sleep(draw().micros(0, 50_000)).await;
     loop {
         cluster.checks.status(&process, &broker.raft().status());

@@ -1,4 +1,4 @@
-//! Makes faults happen, one after the other, and takes them back.
+//! Injects faults one at a time and heals them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,14 +20,15 @@ use crate::loss::Loss;
 use crate::operator::Operator;
 use crate::plan::Fault;
 
-/// How long a node that lost its disk may take to become a voter, while nothing else goes wrong.
+/// The time within which a node that lost its disk must become a voter again, absent other faults.
 pub const REJOIN: Duration = Duration::from_secs(90);
-/// How long the log may take to grow until some of it is trimmed.
+/// The time within which the log must grow enough to be trimmed.
 const TRIM: Duration = Duration::from_secs(60);
-/// Host of a process that takes itself for a member.
+/// The host of the process that claims a member's node id.
 const STRAY_HOST: u64 = 99;
 
-/// Faults until the time of the plan is over; all are taken back at the end. Returns how many.
+/// Injects faults until the plan's fault phase ends, then heals them all. Returns the number of
+/// injected faults.
 pub async fn torment(operator: &Operator) -> u64 {
     let cluster = &operator.cluster;
     let until = Instant::now() + cluster.plan.chaos;
@@ -56,7 +57,7 @@ pub async fn torment(operator: &Operator) -> u64 {
     count
 }
 
-/// Every link as the plan has it.
+/// Restores every link to the plan's normal latency and removes all partitions.
 pub fn healthy_links(cluster: &Cluster) {
     each_link(cluster, |from, to| {
         let delay_us = cluster.plan.delay_us;
@@ -66,7 +67,7 @@ pub fn healthy_links(cluster: &Cluster) {
     cluster.ids().for_each(|node_id| cluster.set_troubled(node_id, false));
 }
 
-/// A KiB takes 10 ms on its way to a node.
+/// Throttles the links to a node to 10 ms per KiB.
 fn slow_links_to(cluster: &Cluster, node_id: u64) {
     let quality = Quality { delay_us: cluster.plan.delay_us, kib_us: 10_000, lost_permille: 0 };
     let others = cluster.ids().filter(|other| *other != node_id);
@@ -77,7 +78,7 @@ fn trouble_all(cluster: &Cluster) {
     cluster.ids().for_each(|node_id| cluster.set_troubled(node_id, true));
 }
 
-/// Cuts a node off from all others.
+/// Isolates a node by cutting its outbound links, its inbound links, or both.
 fn cut_off(cluster: &Cluster, node_id: u64, from: bool, to: bool) {
     cluster.set_troubled(node_id, true);
     for other in cluster.ids().filter(|other| *other != node_id) {
@@ -94,7 +95,7 @@ fn each_link(cluster: &Cluster, change: impl Fn(u64, u64)) {
     }
 }
 
-/// Some node; the leader half of the time.
+/// Picks the leader half of the time, and otherwise a random node.
 fn some_node(cluster: &Cluster) -> u64 {
     let any = cluster.any_id();
     let leader = cluster.leader();
@@ -122,7 +123,8 @@ async fn happen(operator: &Operator, fault: Fault) {
         Fault::PowerCut => {
             let death = Death { power_lost: true, down: down(100, 3000), ..Death::default() };
             cluster.arrange(node_id, death);
-            // Within the next changes; a disk that is idle dies at once.
+            // Crash during one of the next disk operations. If the disk is idle, kill the node
+            // directly.
             disk.set_faults(|faults| faults.crash_at_change = Some(draw().between(1, 40)));
             tokio::time::sleep(down(50, 1500)).await;
             if disk.faults().crash_at_change.is_some() {
@@ -132,7 +134,7 @@ async fn happen(operator: &Operator, fault: Fault) {
         Fault::PowerCutAll => {
             for node_id in cluster.ids() {
                 let death = Death { power_lost: true, down: down(100, 1500), ..Death::default() };
-                cluster.kill(node_id, death, "power cut of all");
+                cluster.kill(node_id, death, "power cut on all hosts");
             }
         }
         Fault::Pause => {
@@ -182,7 +184,8 @@ async fn happen(operator: &Operator, fault: Fault) {
             cluster.set_troubled(node_id, false);
         }
         Fault::FailedFlush => {
-            // The process ends itself; its host keeps running, or loses power soon after.
+            // The process exits on the error. Its host either keeps running or loses power soon
+            // after.
             let power_lost = draw().once_in(2);
             let death = Death { power_lost, down: down(100, 1000), ..Death::default() };
             cluster.arrange(node_id, death);
@@ -198,7 +201,7 @@ async fn happen(operator: &Operator, fault: Fault) {
         }
         Fault::Away => {
             let death = Death { down: down(5_000, 15_000), ..Death::default() };
-            cluster.kill(node_id, death, "away for long");
+            cluster.kill(node_id, death, "long outage");
         }
         Fault::Damage => lose_disk(cluster, node_id, Loss::NewestEntry, rejoined(cluster)).await,
         Fault::EmptyDisk => lose_disk(cluster, node_id, Loss::Everything, rejoined(cluster)).await,
@@ -215,7 +218,7 @@ async fn happen(operator: &Operator, fault: Fault) {
         }
         Fault::SmallDisk => {
             trimmed(cluster).await;
-            // What is in use now and half of it once more, for what clients send meanwhile.
+            // Allow the current usage plus 50% for the messages that arrive during the rejoin.
             let size_bytes = disk.used_bytes() * 3 / 2;
             let shrink = async {
                 disk.set_faults(|faults| faults.size_bytes = Some(size_bytes));
@@ -247,7 +250,7 @@ async fn happen(operator: &Operator, fault: Fault) {
             tokio::time::sleep(Duration::from_secs(10)).await;
             if let Some(leader) = cluster.leader() {
                 let death = Death { down: Duration::from_secs(40), ..Death::default() };
-                cluster.kill(leader, death, "it led with a slow disk");
+                cluster.kill(leader, death, "leader killed while disks are slow");
             }
             tokio::time::sleep(Duration::from_secs(50)).await;
         }
@@ -267,7 +270,7 @@ async fn happen(operator: &Operator, fault: Fault) {
     }
 }
 
-/// Makes the state of a node wrong, and waits until the node has noticed that and has rebuilt it.
+/// Makes a node's state diverge, and waits until the node has detected that and rebuilt its state.
 async fn diverge(cluster: &Cluster, node_id: u64) {
     if !settled(cluster, Duration::from_secs(10)).await {
         return;
@@ -285,17 +288,17 @@ async fn diverge(cluster: &Cluster, node_id: u64) {
             })
     };
     if !eventually(REJOIN, is_rebuilt).await {
-        trace::violation(format_args!("node {node_id} goes on with a wrong state"));
+        trace::violation(format_args!("node {node_id} did not repair its diverged state"));
     }
     cluster.checks.diverge(None);
 }
 
-/// Asks a node to hand leadership over, if it leads.
+/// Requests a leadership transfer from node `from`, which has no effect unless it is the leader.
 pub async fn transfer(cluster: &Cluster, from: u64, to: Option<u64>) {
     if let Some((process, broker)) = cluster.node(from) {
         let group = broker.raft();
         let hand_over = process.run(async move { group.transfer_leader(to).await });
-        // A refusal is an outcome like any other.
+        // A rejection is a valid outcome.
         let _ = tokio::time::timeout(Duration::from_secs(6), hand_over).await;
     }
 }
@@ -313,8 +316,10 @@ async fn pause(
     cluster.set_troubled(node_id, false);
 }
 
-/// A disk may lose something only while all others are well: two at once are a loss that nobody
-/// survives. `meanwhile` begins as the node starts again.
+/// Kills a node and injects `loss` into its disk, then runs `meanwhile` as the node restarts.
+///
+/// Does nothing unless all nodes are healthy, because the group cannot survive two concurrent
+/// losses.
 async fn lose_disk(
     cluster: &Cluster,
     node_id: u64,
@@ -325,17 +330,17 @@ async fn lose_disk(
         return;
     }
     let death = Death { loss, down: down(10, 500), ..Death::default() };
-    cluster.kill(node_id, death, "its disk loses something");
+    cluster.kill(node_id, death, "disk data loss");
     tokio::time::sleep(Duration::from_secs(1)).await;
     meanwhile.await;
 }
 
-/// Waits until Raft has forgotten old entries on every node: an emptied one then needs a snapshot.
+/// Waits until every node has purged old Raft entries, so that a wiped node needs a snapshot.
 async fn trimmed(cluster: &Cluster) {
     forgotten(cluster, 1, TRIM).await;
 }
 
-/// Waits until Raft has forgotten the entry at `index` on every node.
+/// Waits until every node has purged the Raft entry at `index`.
 async fn forgotten(cluster: &Cluster, index: u64, patience: Duration) {
     let until = Instant::now() + patience;
     while Instant::now() < until {
@@ -349,7 +354,7 @@ async fn forgotten(cluster: &Cluster, index: u64, patience: Duration) {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     trace::violation(format_args!(
-        "after {} s retention has not deleted entry {index}",
+        "retention did not purge entry {index} within {} s",
         patience.as_secs()
     ));
 }
@@ -363,13 +368,13 @@ pub async fn rejoined(cluster: &Cluster) {
         };
         let states: Vec<_> = cluster.ids().map(state).collect();
         trace::violation(format_args!(
-            "nobody else is in trouble, and after {} s a node is no voter again: {states:?}",
+            "a node did not rejoin as a voter within {} s despite no other faults: {states:?}",
             REJOIN.as_secs()
         ));
     }
 }
 
-/// Breaks the connections of a node that joins, again and again, while its disk is slow.
+/// Repeatedly breaks the connections of a joining node while its disk is slow.
 async fn interrupt_install(cluster: &Cluster, node_id: u64) {
     let disk = cluster.disk(node_id);
     disk.set_faults(|faults| (faults.name_us, faults.read_us) = ((50_000, 400_000), 50));
@@ -377,7 +382,7 @@ async fn interrupt_install(cluster: &Cluster, node_id: u64) {
         if until_receiving(&disk, Duration::from_secs(15)).await {
             tokio::time::sleep(down(0, 4000)).await;
         }
-        // Longer than it takes to notice that a peer is silent.
+        // The outage lasts long enough for the peers to detect it.
         let silence = tokio::time::sleep(down(5_500, 9_000));
         match cluster.process(node_id) {
             Some(process) if draw().once_in(2) => pause(cluster, node_id, &process, silence).await,
@@ -392,7 +397,7 @@ async fn interrupt_install(cluster: &Cluster, node_id: u64) {
     rejoined(cluster).await;
 }
 
-/// Kills a node that joins at some change of its disk after a snapshot began to arrive.
+/// Crashes a joining node at a random disk operation after it has started to receive a snapshot.
 async fn kill_install(cluster: &Cluster, node_id: u64) {
     let disk = cluster.disk(node_id);
     for _ in 0..4 {
@@ -405,8 +410,8 @@ async fn kill_install(cluster: &Cluster, node_id: u64) {
     rejoined(cluster).await;
 }
 
-/// The leader reads nothing more from its disk while a node that joins fetches a snapshot from it, and another one
-/// leads.
+/// Makes the leader's disk reads hang while a joining node fetches a snapshot from it, and
+/// transfers leadership to another node.
 async fn hang_source(cluster: &Cluster, node_id: u64) {
     slow_links_to(cluster, node_id);
     let is_receiving = until_receiving(&cluster.disk(node_id), Duration::from_secs(15)).await;
@@ -418,7 +423,7 @@ async fn hang_source(cluster: &Cluster, node_id: u64) {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
         healthy_links(cluster);
-        // The node waits for a minute until it asks another one.
+        // The node waits a minute before it tries another source.
         settled(cluster, REJOIN).await;
         cluster.disk(source).set_faults(|faults| faults.read_us = 0);
     }
@@ -426,7 +431,7 @@ async fn hang_source(cluster: &Cluster, node_id: u64) {
     rejoined(cluster).await;
 }
 
-/// Waits until a snapshot arrives at a disk. `false`: none did.
+/// Waits until a disk starts to receive a snapshot. Returns `false` on timeout.
 async fn until_receiving(disk: &Disk, patience: Duration) -> bool {
     let until = Instant::now() + patience;
     while Instant::now() < until {
@@ -438,7 +443,7 @@ async fn until_receiving(disk: &Disk, patience: Duration) -> bool {
     false
 }
 
-/// Damages an old entry of a node, lets that node lead, and empties another one.
+/// Corrupts an old entry on a node, makes that node the leader, and wipes another node.
 async fn damage_source(cluster: &Cluster, node_id: u64) {
     lose_disk(cluster, node_id, Loss::OldEntry, rejoined(cluster)).await;
     if let Some(leader) = cluster.leader().filter(|leader| *leader != node_id) {
@@ -447,13 +452,13 @@ async fn damage_source(cluster: &Cluster, node_id: u64) {
     let other = node_id % cluster.plan.node_count + 1;
     let needs_it = async { tokio::time::sleep(Duration::from_secs(20)).await };
     lose_disk(cluster, other, Loss::Everything, needs_it).await;
-    // What an operator does with a node whose log is damaged.
+    // Wipe the node with the corrupt log, as an operator would.
     lose_disk(cluster, node_id, Loss::Everything, rejoined(cluster)).await;
 }
 
-/// Two nodes lose their tables and an entry each, and the third one stays down for a minute.
+/// Two nodes each lose their state store and one entry, while the third stays down for a minute.
 async fn damage_pair(cluster: &Cluster) {
-    // Until there are some segments.
+    // Let the log grow to several segments.
     tokio::time::sleep(Duration::from_secs(5)).await;
     if !settled(cluster, Duration::from_secs(10)).await {
         return;
@@ -464,14 +469,14 @@ async fn damage_pair(cluster: &Cluster) {
             _ => (60, Loss::Nothing),
         };
         let death = Death { down: Duration::from_secs(seconds), loss, ..Death::default() };
-        cluster.kill(node_id, death, "the whole group stops");
+        cluster.kill(node_id, death, "whole group stopped");
     }
     tokio::time::sleep(Duration::from_secs(1)).await;
     let until = Instant::now() + Duration::from_secs(40);
     while cluster.leader().is_none() {
         if Instant::now() >= until {
             trace::violation(format_args!(
-                "two nodes that need entries of each other do not start"
+                "two nodes that need entries from each other did not start"
             ));
             return;
         }
@@ -480,7 +485,7 @@ async fn damage_pair(cluster: &Cluster) {
     rejoined(cluster).await;
 }
 
-/// Makes all snapshots slow, until everything that is in the log now has been deleted.
+/// Makes all snapshots slow until every entry that is now in the log has been purged.
 async fn slow_snapshots(cluster: &Cluster) {
     trimmed(cluster).await;
     let slow = |checkpoint_us| {
@@ -495,17 +500,17 @@ async fn slow_snapshots(cluster: &Cluster) {
     slow(0);
 }
 
-/// Lets a follower return that was away for long. The leader has restarted meanwhile, so that it reads from its disk
-/// what the follower lacks.
+/// Lets a follower return after a long outage. The other nodes restart during the outage, so the
+/// leader must read the missing entries from disk.
 async fn slow_reads(cluster: &Cluster, follower: u64) {
     if !settled(cluster, Duration::from_secs(10)).await {
         return;
     }
     let away = Death { down: Duration::from_secs(20), ..Death::default() };
-    cluster.kill(follower, away, "away for long");
+    cluster.kill(follower, away, "long outage");
     tokio::time::sleep(Duration::from_secs(8)).await;
     for other in cluster.ids().filter(|other| *other != follower) {
-        cluster.kill(other, Death::default(), "what it has in memory is to go");
+        cluster.kill(other, Death::default(), "restarted to clear its caches");
     }
     tokio::time::sleep(Duration::from_secs(10)).await;
     let leading = || {
@@ -531,13 +536,13 @@ async fn slow_reads(cluster: &Cluster, follower: u64) {
     let after = leading();
     if after != before {
         trace::violation(format_args!(
-            "a leader that reads slowly was deposed: {before:?} became {after:?}"
+            "a leader with slow reads lost leadership: {before:?} became {after:?}"
         ));
     }
     rejoined(cluster).await;
 }
 
-/// A process with the number of a member, an empty disk and an address of its own.
+/// Starts a second process with a member's node id, an empty disk and a different address.
 async fn stray(cluster: &Cluster, node_id: u64) {
     if !settled(cluster, Duration::from_secs(10)).await {
         return;
@@ -551,17 +556,17 @@ async fn stray(cluster: &Cluster, node_id: u64) {
         drop(broker);
     }));
     tokio::time::sleep(Duration::from_secs(15)).await;
-    process.kill("it was started by mistake");
+    process.kill("duplicate node stopped");
     rejoined(cluster).await;
 }
 
-/// Waits until every node is a voter and has all its segments. Returns `false` after `patience`.
+/// Waits until every node is a voter and has all its segments. Returns `false` on timeout.
 pub async fn settled(cluster: &Cluster, patience: Duration) -> bool {
     let has_all = |id| cluster.node(id).is_some_and(|(_, it)| !it.raft().status().is_fetching);
     eventually(patience, || cluster.count_voters() && cluster.ids().all(has_all)).await
 }
 
-/// Waits until `holds`. Returns `false` after `patience`.
+/// Polls the condition until it is true. Returns `false` on timeout.
 pub async fn eventually(patience: Duration, holds: impl Fn() -> bool) -> bool {
     let until = Instant::now() + patience;
     while !holds() {

@@ -1,4 +1,5 @@
-//! Clients: they send, receive and acknowledge at any node, and repeat what had no outcome.
+//! The client workload. Producers and consumers send requests to random nodes and retry when the
+//! outcome is unknown.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,7 +29,7 @@ use crate::cluster::Cluster;
 use crate::plan::Feature;
 use crate::plan::Plan;
 
-/// The topic of a run.
+/// The main topic, which the consumers read.
 const TOPIC: &str = "orders";
 /// The compacted topic.
 const COMPACTED_TOPIC: &str = "prices";
@@ -36,15 +37,15 @@ const COMPACTED_TOPIC: &str = "prices";
 const LITE_TOPIC: &str = "sessions";
 /// The consumer group of [`TOPIC`].
 pub const GROUP: &str = "billing";
-/// The client that is asked how transactions end.
+/// The client id of the producer that responds to transaction checks.
 const ASKED: &str = "asked@1";
-/// How long a client waits for one answer.
+/// The timeout of one client request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a producer keeps trying to send one message.
+/// The maximum number of attempts for one send.
 const SEND_ATTEMPTS: u64 = 12;
 const RECEIVE_WAIT: Duration = Duration::from_secs(2);
 
-/// What all clients share.
+/// The state that all simulated clients share.
 #[derive(Clone)]
 pub struct Load {
     pub cluster: Arc<Cluster>,
@@ -65,7 +66,7 @@ fn request<T>(client: &str, message: T, timeout: Duration) -> Request<T> {
 }
 
 impl Load {
-    /// Makes the topic and the group, however long it takes.
+    /// Creates the topics and the consumer group, retrying until it succeeds.
     pub async fn prepare(&self) {
         loop {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -98,7 +99,7 @@ impl Load {
         }
     }
 
-    /// Sends until `stop`.
+    /// Sends messages until `stop` is set.
     pub async fn produce(self, number: u64, stop: watch::Receiver<bool>) {
         let client = format!("producer@{number}");
         let plan = self.cluster.plan.clone();
@@ -128,7 +129,7 @@ impl Load {
         }
     }
 
-    /// Sends half messages, and says of each how its transaction ends: once, twice, or not until a broker asks.
+    /// Sends half messages and ends each transaction once, twice, or not until a broker checks it.
     async fn transact(&self, client: &str, messages: &[v2::Message]) {
         let new = || Transaction { commits: !draw().once_in(3), said: false };
         let transactions = messages.iter().map(|message| (id_of(message), new()));
@@ -141,7 +142,7 @@ impl Load {
         }
     }
 
-    /// Ends a transaction as its producer decided.
+    /// Ends a transaction according to its producer's decision.
     async fn end(&self, client: &str, id: &str) {
         let commits = {
             let mut history = self.history.lock();
@@ -152,12 +153,12 @@ impl Load {
         let (commit, rollback) = (TransactionResolution::Commit, TransactionResolution::Rollback);
         let decided = if commits { commit } else { rollback };
         if self.resolve(client, id, decided).await && !commits {
-            // It has ended: this must change nothing.
+            // The transaction is rolled back, so a late commit must have no effect.
             self.resolve(client, id, commit).await;
         }
     }
 
-    /// Whether the transaction has certainly ended so.
+    /// Sends `EndTransaction` and returns whether the broker confirmed it.
     async fn resolve(&self, client: &str, id: &str, resolution: TransactionResolution) -> bool {
         self.history.lock().calls += 1;
         let end = v2::EndTransactionRequest {
@@ -178,7 +179,8 @@ impl Load {
         code == Some(Code::Ok)
     }
 
-    /// A producer that stays connected to one node, leader or not, and says how transactions end when it is asked.
+    /// Runs a producer that stays connected to one node, leader or follower, and responds to
+    /// transaction checks.
     pub async fn answer_checks(self) {
         let publishing = v2::Publishing { topics: vec![resource(TOPIC)], ..Default::default() };
         let pub_sub = Some(PubSub::Publishing(publishing));
@@ -234,12 +236,13 @@ impl Load {
                 return;
             }
             self.history.lock().unknown += 1;
-            trace::note(format_args!("{client}: no outcome for {ids:?}"));
+            trace::note(format_args!("{client}: unknown outcome for {ids:?}"));
             tokio::time::sleep(draw().micros(1_000, 300_000)).await;
         }
     }
 
-    /// Receives until `stop`. Without `reliable` some messages are not acknowledged and come again.
+    /// Receives messages until the run ends. While `reliable` is false, some messages are not
+    /// acknowledged and are redelivered.
     pub async fn consume(self, number: u64, reliable: watch::Receiver<bool>) {
         let client = format!("consumer@{number}");
         let fifo = self.cluster.plan.fifo;
@@ -249,7 +252,7 @@ impl Load {
                 tokio::time::sleep(draw().micros(10_000, 100_000)).await;
                 continue;
             }
-            // Message groups of which a message comes again: what follows it must wait.
+            // Message groups with a message awaiting redelivery. Their later messages must wait.
             let mut waiting = BTreeSet::new();
             for message in messages {
                 trace::note(format_args!("{client}: received {}", id_of(&message)));
@@ -294,7 +297,8 @@ impl Load {
             Content::Status(_) | Content::DeliveryTimestamp(_) => None,
         });
         let messages = Vec::from_iter(messages);
-        // What a log without flushes has lost may happen again.
+        // With asynchronous flushing, lost entries can cause repeated deliveries, so skip the
+        // checks.
         if self.cluster.checks.is_flushed() {
             let (history, time_ms) = (self.history.lock(), self.cluster.checks.time_ms());
             let received = messages.iter().filter_map(|message| message.system_properties.as_ref());
@@ -303,7 +307,7 @@ impl Load {
         messages
     }
 
-    /// Whether the message is certainly consumed.
+    /// Acknowledges a message and returns whether the broker confirmed it.
     async fn acknowledge(&self, client: &str, message: &v2::Message) -> bool {
         self.history.lock().calls += 1;
         let properties = message.system_properties.clone().unwrap_or_default();
@@ -334,7 +338,7 @@ impl Load {
                 history.last_consumed.extend(group.map(|group| (group, offset)));
                 true
             }
-            // Certainly without effect: it comes again.
+            // The acknowledgement had no effect, so the message is redelivered.
             Some(Code::InvalidReceiptHandle) => false,
             _ => {
                 let mut history = self.history.lock();
@@ -345,7 +349,7 @@ impl Load {
         }
     }
 
-    /// One call at some node that is up. `None`: it was not answered in time.
+    /// Sends a request to a random running node. Returns `None` if the request fails or times out.
     async fn call<C, F, T>(&self, call: C) -> Option<T>
     where
         C: FnOnce(raftmq_broker::simulation::Client) -> F,
@@ -362,7 +366,7 @@ impl Load {
     }
 }
 
-/// Returns the topic of the next send, and what is special about its messages.
+/// Picks the topic and the system properties of the next send.
 fn kind(client: &str, plan: &Plan) -> (&'static str, v2::SystemProperties) {
     let mut kind = v2::SystemProperties::default();
     match draw().between(0, 6) {

@@ -1,4 +1,5 @@
-//! What the log on a simulated disk says, read without the product's help (`docs/formats.md`).
+//! Reads and corrupts the log segments on a simulated disk, bypassing the broker's log reader. See
+//! `docs/formats.md` for the layout.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -19,16 +20,16 @@ pub fn was_flipped(index: u64) -> bool {
     FLIPPED.lock().contains(&index)
 }
 
-/// Names of the segments that would survive a power cut now, oldest first.
+/// Returns the names of the segments that would survive a power loss now, oldest first.
 pub fn segments(disk: &Disk) -> Vec<String> {
     let mut names = disk.durable_names(DIRECTORY);
     names.retain(|name| name.ends_with(".log"));
     names
 }
 
-/// Whether the entry `index` of `term` would survive a power cut now.
+/// Returns whether the entry at `index` with `term` would survive a power loss now.
 pub fn holds(disk: &Disk, term: u64, index: u64) -> bool {
-    // Segments are called after their first index, with as many digits each.
+    // Segments are named after their zero-padded first index, so the names sort numerically.
     let after = format!("{:020}.log", index + 1);
     let names = segments(disk);
     let Some(name) = names.iter().rfind(|name| **name < after) else { return false };
@@ -39,13 +40,13 @@ pub fn holds(disk: &Disk, term: u64, index: u64) -> bool {
     holds
 }
 
-/// Terms by index of all entries that would survive a power cut now.
+/// Returns the terms, by index, of all entries that would survive a power loss now.
 pub fn entries(disk: &Disk) -> BTreeMap<u64, u64> {
     let mut entries = BTreeMap::new();
     for name in segments(disk) {
         disk.read_durable(DIRECTORY, &name, |segment| {
             each_frame(segment, |_, _, (term, index)| {
-                // A placeholder has the term 0, and so has the first entry.
+                // Skip term 0, which is used by placeholders and by the first entry.
                 entries.extend((term > 0).then_some((index, term)));
             });
         });
@@ -53,7 +54,7 @@ pub fn entries(disk: &Disk) -> BTreeMap<u64, u64> {
     entries
 }
 
-/// The last index that would survive a power cut now.
+/// Returns the last index that would survive a power loss now.
 pub fn last_index(disk: &Disk) -> Option<u64> {
     let mut last = None;
     for name in segments(disk).iter().rev().take(2) {
@@ -64,18 +65,19 @@ pub fn last_index(disk: &Disk) -> Option<u64> {
     last
 }
 
-/// Flips a bit of an entry in the newest segment that has some, and tells whether there was one.
+/// Flips a bit in an entry of the newest segment. Returns whether an entry was corrupted.
 pub fn damage_newest(disk: &Disk) -> bool {
     let Some(name) = segments(disk).pop() else { return false };
-    // A process that was killed may leave a newer segment whose name is not flushed. Then this one is closed, and is repaired.
+    // A killed process may leave a newer segment whose directory entry is not flushed. The newest
+    // durable segment is then closed, and the node would repair it.
     let is_newer = |file: &PathBuf| file.starts_with(DIRECTORY) && *file > path(&name);
     let is_closed =
         disk.files().iter().any(|it| is_newer(it) && it.extension() == Some("log".as_ref()));
-    // Not the last ones: something acknowledged must follow.
+    // Spare the last entries, so that acknowledged entries follow the corrupt entry.
     !is_closed && damage(disk, &name, |frames| frames.checked_sub(4))
 }
 
-/// Flips a bit of some entry in a closed segment, and tells whether there was one.
+/// Flips a bit in a random entry of a closed segment. Returns whether an entry was corrupted.
 pub fn damage_closed(disk: &Disk) -> bool {
     let mut segments = segments(disk);
     segments.pop();
@@ -84,7 +86,8 @@ pub fn damage_closed(disk: &Disk) -> bool {
     damage(disk, name, |frames| Some(draw().between(0, frames.checked_sub(1)? as u64) as usize))
 }
 
-/// Flips a bit of one entry of a segment, which `choose` picks by their number, and tells whether there was one.
+/// Flips a bit in one entry of a segment. `choose` receives the number of entries and returns the
+/// position to corrupt. Returns whether an entry was corrupted.
 pub fn damage(disk: &Disk, name: &str, choose: impl FnOnce(usize) -> Option<usize>) -> bool {
     let mut frames = Vec::new();
     disk.read_durable(DIRECTORY, name, |segment| {
@@ -94,7 +97,8 @@ pub fn damage(disk: &Disk, name: &str, choose: impl FnOnce(usize) -> Option<usiz
         return false;
     };
     FLIPPED.lock().insert(index);
-    // Without a body, the checksum is hit: this module reads the rest of the header unchecked.
+    // If the entry has no body, flip the checksum, because this module trusts the rest of the
+    // header.
     let byte = if length > format::FRAME_HEADER_BYTES { offset + length - 1 } else { offset };
     disk.flip(&path(name), byte).is_ok()
 }
@@ -110,12 +114,12 @@ pub fn damage_entry(disk: &Disk, index: u64) {
     }
 }
 
-/// Where a segment lies.
+/// Returns the path of the segment called `name`.
 pub fn path(name: &str) -> PathBuf {
     PathBuf::from(DIRECTORY).join(name)
 }
 
-/// Calls `visit` with offset, length, term and index of each whole frame of a segment.
+/// Calls `visit` with the offset, length, term and index of each complete frame in a segment.
 fn each_frame(segment: &[u8], mut visit: impl FnMut(usize, usize, (u64, u64))) {
     let mut offset = format::SEGMENT_HEADER_BYTES as usize;
     while let Some(rest) = segment.get(offset..).filter(|rest| !rest.is_empty()) {

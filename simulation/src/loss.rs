@@ -1,4 +1,4 @@
-//! What can happen to a disk while its node is down.
+//! Data loss and corruption that can be injected into a disk while its node is down.
 
 use std::path::Path;
 
@@ -7,44 +7,45 @@ use raftmq_env::draw;
 
 use crate::log_file;
 
-/// What is lost.
+/// The data that a disk loses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Loss {
-    /// Nothing.
+    /// No data is lost.
     #[default]
     Nothing,
     /// The whole disk.
     Everything,
-    /// A bit of an entry near the end of the log.
+    /// A bit flips in an entry near the end of the log.
     NewestEntry,
-    /// A bit of an entry in a closed segment.
+    /// A bit flips in an entry of a closed segment.
     OldEntry,
-    /// A bit of the footer of a closed segment.
+    /// A bit flips in the footer of a closed segment.
     Footer,
-    /// The newest segment that holds entries.
+    /// The newest segment that contains entries.
     NewestSegment,
-    /// The oldest segments, as a job that deletes old `*.log` files does it.
+    /// The oldest segments, as if a cleanup job had deleted old `*.log` files.
     OldSegments,
     /// All segments and the vote.
     Log,
-    /// The same and the tables.
+    /// All segments, the vote, the state store and the snapshots.
     LogAndTables,
-    /// The vote.
+    /// The vote file.
     Vote,
-    /// The tables.
+    /// The state store.
     Tables,
-    /// Some files of the tables.
+    /// Some files of the state store.
     SomeTables,
-    /// The tables and the last snapshot.
+    /// The state store and the last snapshot.
     TablesAndSnapshots,
-    /// The tables, the last snapshot, and a bit of an entry after this many thirds of the closed segments.
+    /// The state store and the last snapshot. In addition, a bit flips in an entry that lies this
+    /// many thirds of the way through the closed segments.
     TablesAndEntry(usize),
-    /// The mark that says how far the log was flushed.
+    /// The checkpoint that records how far the log was flushed.
     Mark,
 }
 
 impl Loss {
-    /// Lets it happen. `false`: there was nothing to lose.
+    /// Injects the loss into `disk`. Returns `false` if the disk had no such data.
     pub fn happen(self, disk: &Disk) -> bool {
         let lose = |path: &str| disk.lose(Path::new(path)).is_ok();
         let segments = log_file::segments(disk);
@@ -59,7 +60,7 @@ impl Loss {
             Self::OldEntry => log_file::damage_closed(disk),
             Self::Footer => closed.last().is_some_and(|name| {
                 let length = disk.read_durable("log", name, <[u8]>::len).unwrap_or(0);
-                // In the last index that the footer tells.
+                // The flipped bit is in the footer's last-index field.
                 length > 24 && disk.flip(&log_file::path(name), length - 24).is_ok()
             }),
             Self::NewestSegment => {
@@ -67,7 +68,7 @@ impl Loss {
                 let Some((last, _)) = entries.last_key_value() else { return false };
                 let holds = |name: &&String| **name <= format!("{last:020}.log");
                 let from = segments.iter().rfind(holds).cloned();
-                // A newer one without entries goes with it.
+                // Any newer, empty segment is removed too.
                 segments.iter().filter(|name| from.as_ref() <= Some(*name)).for_each(|name| {
                     let _ = disk.lose(&log_file::path(name));
                 });
@@ -99,8 +100,9 @@ impl Loss {
         }
     }
 
-    /// Whether something is gone that the node had promised to the others. Then it may refuse to start,
-    /// or come back as somebody new; otherwise it must start as if nothing had happened.
+    /// Returns whether the loss affects data that Raft requires to be durable: log entries or the
+    /// vote. If so, the node may refuse to start or rejoin with a new identity. Otherwise it must
+    /// start normally.
     pub fn breaks_promise(self) -> bool {
         match self {
             Self::Everything

@@ -1,16 +1,19 @@
-//! Deterministic simulation of broker groups: the product's own code with simulated disks, links and clocks,
-//! thousands of times with other faults, each time repeatable by its seed.
+//! Deterministic simulation testing of broker groups.
+//!
+//! The production broker code runs on simulated disks, networks and clocks, thousands of times with
+//! different faults. Every run is reproducible from its seed.
 //!
 //! ```text
-//!   suite: a process for each seed --> run --> cluster: nodes, started again when they died
-//!                                       |        |
-//!                                    load      checks: what must hold, at every step
-//!                                       |
-//!                                    faults and operator, from plan (the seed)
+//!   suite: one process per seed --> run --> cluster: starts and restarts nodes
+//!                                    |         |
+//!                                   load     checks: invariants, verified at every step
+//!                                    |
+//!                                   faults and operator, driven by the plan of the seed
 //! ```
 //!
-//! What is simulated, and how: `env/src/simulated`. Not here: real processes, disks and
-//! clients (`chaos-tests`).
+//! Each seed runs in a separate process on a single-threaded Tokio runtime with virtual time. The
+//! first invariant violation ends the run. The simulated environment is in `env/src/simulated`;
+//! `chaos-tests` covers real processes, disks and clients.
 
 mod checks;
 mod cluster;
@@ -34,7 +37,7 @@ use clap::Subcommand;
 
 use crate::suite::Suite;
 
-/// Seeds of `selftest` for each bug.
+/// The number of seeds that `selftest` tries for each injected bug.
 const SELFTEST_SEEDS: u64 = 100;
 
 #[derive(Parser)]
@@ -42,52 +45,53 @@ const SELFTEST_SEEDS: u64 = 100;
 struct Arguments {
     #[command(subcommand)]
     command: Command,
-    /// Where traces go.
+    /// Directory for trace files.
     #[arg(long, global = true, default_value = "target/sim-runs")]
     directory: PathBuf,
-    /// Seeds at a time.
+    /// Number of seeds to run in parallel.
     #[arg(long, global = true, default_value_t = 2)]
     jobs: usize,
-    /// `text` or `json`.
+    /// Output format: `text` or `json`.
     #[arg(long, global = true, default_value = "text")]
     output: String,
 }
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run seeds and tell what failed.
+    /// Run seeds and report the failures.
     Run {
-        /// Such as `1..200` (both ends included), `7`, or `1,5,9`.
+        /// Seeds to run, such as `1..200` (inclusive), `7` or `1,5,9`.
         #[arg(long)]
         seeds: String,
-        /// Direct them by this plan, see `plans`.
+        /// Directed plan to use; `sim plans` lists them.
         #[arg(long)]
         plan: Option<String>,
-        /// Write the trace of each seed, not only of the first that fails.
+        /// Write the trace of every seed, not only of the first failing seed.
         #[arg(long)]
         trace: bool,
-        /// Stop starting seeds after one has failed.
+        /// Stop starting new seeds after the first failure.
         #[arg(long)]
         stop_at_first: bool,
-        /// Start no seed after this many seconds.
+        /// Stop starting new seeds after this many seconds.
         #[arg(long)]
         budget_s: Option<u64>,
     },
-    /// Run each seed twice; fail unless both runs are the same.
+    /// Check determinism: run each seed twice and fail if the traces differ.
     Twice {
-        /// As in `run`.
+        /// Seeds to run, such as `1..200` (inclusive), `7` or `1,5,9`.
         #[arg(long)]
         seeds: String,
     },
-    /// For each planted bug that can show here (docs/planted-bugs.md): the first seed that catches it.
+    /// Find the first seed that detects each injected bug (docs/planted-bugs.md) that the
+    /// simulation can reach.
     Selftest {
-        /// Only this bug.
+        /// Test only this bug.
         #[arg(long)]
         bug: Option<String>,
     },
-    /// List the directed plans: what is to hold, and whether the product is known not to do it yet.
+    /// List the directed plans, the property that each checks, and whether it is a known failure.
     Plans,
-    /// One seed in this process. Started by the others.
+    /// Run one seed in this process. The other commands spawn it.
     #[command(hide = true)]
     One {
         #[arg(long)]
@@ -99,7 +103,7 @@ enum Command {
     },
 }
 
-/// Bugs that the simulation must find.
+/// Injected bugs that the simulation must detect.
 const FINDABLE: &[&str] = &[
     "ack-before-fsync",
     "ack-before-write",
@@ -124,7 +128,7 @@ const FINDABLE: &[&str] = &[
     "transaction-ends-twice",
 ];
 
-/// Bugs that only a combination of features shows. The plan `swarm` must find them.
+/// Injected bugs that need a combination of features. The `swarm` plan must detect them.
 const FINDABLE_BY_SWARM: &[&str] = &[
     "segment-dated-early",
     "corrupt-entry-skipped",
@@ -165,7 +169,7 @@ fn main() -> anyhow::Result<ExitCode> {
             let until = budget_s.map(|seconds| Instant::now() + Duration::from_secs(seconds));
             let mut summary = Summary::new(arguments.output == "json");
             let suite = Suite { plan, ..suite(None, trace, stop_at_first) };
-            // In rounds, so that a budget can end them.
+            // Run the seeds in batches, so that the time budget is checked between batches.
             while !seeds.is_empty() && until.is_none_or(|until| Instant::now() < until) {
                 let rest = seeds.split_off(seeds.len().min(suite.jobs * 8));
                 suite.run(std::mem::replace(&mut seeds, rest), |report| summary.add(report))?;
@@ -193,7 +197,7 @@ fn parse_seeds(text: &str) -> anyhow::Result<Vec<u64>> {
     Ok(seeds)
 }
 
-/// What all seeds together come to.
+/// The aggregated results of all seeds.
 struct Summary {
     json: bool,
     started: Instant,
@@ -211,7 +215,7 @@ impl Summary {
         self.simulated_ms += report.simulated_ms;
         if let Some(violation) = &report.violation {
             if !self.json {
-                println!("seed {} fails: {violation}", report.seed);
+                println!("seed {} failed: {violation}", report.seed);
             }
             self.failed.push((report.seed, violation.clone()));
         }
@@ -229,7 +233,7 @@ impl Summary {
         let first = self.failed.first().map(|(seed, violation)| (*seed, violation.clone()));
         let mut trace = None;
         if let Some((seed, _)) = first {
-            // Repeated for its trace: the run is the same.
+            // Runs are deterministic, so rerun the seed to get its trace.
             let again = Suite {
                 trace: true,
                 directory: suite.directory.clone(),
@@ -263,14 +267,15 @@ impl Summary {
                 ratio
             );
             println!(
-                "{} calls, {} without an outcome; {} sends acknowledged, {} messages consumed",
+                "{} requests, {} with unknown outcome; {} sends acknowledged, {} messages consumed",
                 self.total(|r| r.calls),
                 self.total(|r| r.unknown),
                 self.total(|r| r.acknowledged),
                 self.total(|r| r.consumed)
             );
             println!(
-                "{} faults, {} restarts, {} leaders, {} snapshots installed, {} entries, {} disk changes",
+                "{} faults, {} restarts, {} leaders, {} snapshots installed, {} entries, {} disk \
+                 operations",
                 self.total(|r| r.faults),
                 self.total(|r| r.restarts),
                 self.total(|r| r.leaders),
@@ -282,7 +287,7 @@ impl Summary {
                 println!("first failing seed: {seed}: {violation}");
                 let plan = suite.plan.iter().map(|plan| format!(" --plan {plan}"));
                 println!(
-                    "repeat with: sim run --seeds {seed}{}; trace: {}",
+                    "reproduce with: sim run --seeds {seed}{}; trace: {}",
                     plan.collect::<String>(),
                     trace.display()
                 );

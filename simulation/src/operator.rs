@@ -36,16 +36,17 @@ use crate::faults::settled;
 use crate::log_file;
 use crate::plan::Feature;
 
-/// An offline command on the disk of node N runs on the host with this number plus N.
+/// The base host number for offline commands. A command on node N's disk runs on this host plus N.
 const TOOL_HOST: u64 = 200;
 /// The timeout of an admin request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(70);
-/// How long an operation waits for a healthy group before it is left out.
+/// The time for which an operation waits for a healthy group before it is skipped.
 const SETTLE: Duration = Duration::from_secs(10);
-/// The time for all sealed segments to leave the disks, with retention or tiered storage.
+/// The time within which retention or tiered storage must remove all sealed segments from the
+/// disks.
 const SHRINK: Duration = Duration::from_secs(90);
 
-/// The operator of a run.
+/// Performs the admin operations of a run.
 #[derive(Clone)]
 pub struct Operator {
     pub cluster: Arc<Cluster>,
@@ -54,19 +55,19 @@ pub struct Operator {
     backup: Arc<Mutex<Option<Backup>>>,
 }
 
-/// A snapshot and the log.
+/// An in-memory backup: a snapshot and the log.
 struct Backup {
     source: wire::BackupSource,
     /// The content of each of `source.files`.
     files: Vec<Vec<u8>>,
     entries: Range<u64>,
     frames: Vec<u8>,
-    /// What the node had applied when the backup was requested.
+    /// The node's applied index when the backup was requested.
     requested_at: u64,
 }
 
 impl Operator {
-    /// Starts the periodic backups, if the plan has them.
+    /// Creates the operator and starts periodic backups if the plan enables them.
     pub fn start(cluster: Arc<Cluster>, history: Arc<Mutex<History>>) -> Self {
         let operator = Self { cluster, history, backup: Arc::default() };
         if operator.cluster.plan.has(Feature::Backups) {
@@ -74,7 +75,7 @@ impl Operator {
             tokio::spawn(async move {
                 loop {
                     tokio::time::sleep(draw().micros(1_000_000, 8_000_000)).await;
-                    // A fault may interrupt it.
+                    // Ignore errors, because a fault may interrupt the backup.
                     let _ = operator.back_up(operator.cluster.any_id()).await;
                 }
             });
@@ -92,7 +93,7 @@ impl Operator {
         F: Future<Output = anyhow::Result<T>> + Send + 'static,
     {
         let node = node_id.and_then(|node_id| self.cluster.node(node_id));
-        let (process, broker) = node.context("the node is down, or nobody leads")?;
+        let (process, broker) = node.context("the node is down or there is no leader")?;
         tokio::select! {
             biased;
             _ = process.dead() => anyhow::bail!("the node died"),
@@ -100,12 +101,13 @@ impl Operator {
         }
     }
 
-    /// Repeats `attempt` until it succeeds. It is a violation if that takes longer than [`REJOIN`].
+    /// Retries `attempt` until it succeeds. Reports a violation if that takes longer than
+    /// [`REJOIN`].
     async fn insist(&self, what: &str, mut attempt: impl AsyncFnMut() -> anyhow::Result<()>) {
         let until = Instant::now() + REJOIN;
         while let Err(error) = attempt().await {
             if Instant::now() >= until {
-                return trace::violation(format_args!("the operator cannot {what}: {error:#}"));
+                return trace::violation(format_args!("the operator failed to {what}: {error:#}"));
             }
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
@@ -119,12 +121,12 @@ impl Operator {
 
     async fn back_up(&self, node_id: u64) -> anyhow::Result<()> {
         let backup = self.request(Some(node_id), |broker| read_backup(broker.raft())).await?;
-        trace::note(format_args!("node {node_id} has supplied a backup of {:?}", backup.entries));
+        trace::note(format_args!("backed up {:?} from node {node_id}", backup.entries));
         *self.backup.lock() = Some(backup);
         Ok(())
     }
 
-    /// Adds a running node to the group, and waits until it votes.
+    /// Adds a running node to the group and waits until it is a voter.
     async fn add_node(&self, node_id: u64, replaces: Option<u64>) {
         self.insist("add a node", async || {
             self.request(self.cluster.leader(), move |broker| async move {
@@ -138,7 +140,7 @@ impl Operator {
         .await;
     }
 
-    /// Replaces the member `old` with a new node. The leader may die meanwhile.
+    /// Replaces the member `old` with a new node. The leader may be killed during the replacement.
     pub async fn replace(&self, old: u64) {
         let cluster = &self.cluster;
         if !settled(cluster, SETTLE).await {
@@ -156,7 +158,7 @@ impl Operator {
             }
         };
         tokio::join!(self.add_node(new, Some(old)), kill_leader);
-        // The old node counts until the last change of members is committed.
+        // The old node counts towards the quorum until the last membership change is committed.
         let commit = |broker: Arc<SimulatedBroker>| async move {
             broker.raft().confirm_leadership().await.map_err(anyhow::Error::msg)
         };
@@ -190,13 +192,14 @@ impl Operator {
         self.insist("accept a loss", async || self.accept_losses(index).await).await;
     }
 
-    /// Returns a random entry among `entries` that holds messages.
+    /// Returns the index of a random entry in `entries` that contains messages.
     fn some_entry(&self, entries: Range<u64>) -> Option<u64> {
         let records = self.cluster.checks.records_in(entries.start.min(entries.end)..entries.end);
         records.keys().nth(draw().between(1, records.len() as u64) as usize - 1).copied()
     }
 
-    /// Accepts what the leader lists as unavailable. Succeeds when the entry at `index` needs no more attention.
+    /// Accepts the loss of all entries that the leader lists as unavailable. Succeeds once the
+    /// entry at `index` is readable, expired or recorded as lost.
     async fn accept_losses(&self, index: u64) -> anyhow::Result<()> {
         let operator = self.clone();
         self.request(self.cluster.leader(), move |broker| async move {
@@ -216,7 +219,8 @@ impl Operator {
         .await
     }
 
-    /// Records that the messages in `entries` may be lost. Only corrupt and expired entries can be.
+    /// Records that the messages in `entries` may be lost. Reports a violation unless every entry
+    /// is corrupt or expired.
     fn excuse(&self, entries: Range<u64>) {
         let checks = &self.cluster.checks;
         trace::note(format_args!("the operator accepts the loss of {entries:?}"));
@@ -224,13 +228,13 @@ impl Operator {
             |index: &u64| !log_file::was_flipped(*index) && *index >= checks.trimmed_before();
         if let Some(index) = entries.clone().find(is_intact) {
             trace::violation(format_args!(
-                "entry {index} of {entries:?} is reported as lost, and is intact"
+                "entry {index} of {entries:?} is reported as lost but is intact"
             ));
         }
         self.history.lock().lost.extend(checks.records_in(entries).into_values().flatten());
     }
 
-    /// Stops the group, and makes a new one from some of its disks and the object store.
+    /// Stops the group and recovers a new group from some of its disks and the object store.
     pub async fn recover(&self) {
         let cluster = &self.cluster;
         let Some(old_group) = self.settled_leader().await.map(|raft| raft.broker_group_id()) else {
@@ -252,7 +256,7 @@ impl Operator {
                 .map(|id| cluster.checks.last_committed_on(&cluster.disk(*id)))
                 .max();
             if draw().once_in(3) {
-                // The command is killed, and must leave its sources usable.
+                // Crash the command midway. It must leave its sources usable.
                 let disk = cluster.disk(first);
                 disk.set_faults(|faults| faults.crash_at_change = Some(draw().between(1, 100)));
                 let _ = self.merge(&survivors, false).await;
@@ -305,7 +309,8 @@ impl Operator {
         let Some(old_group) = self.settled_leader().await.map(|raft| raft.broker_group_id()) else {
             return;
         };
-        // A backup copies a wrong state if it is taken before the node has compared it.
+        // A backup copies a diverged state if it is taken before the node has compared state
+        // hashes.
         let is_usable = |it: &Backup| {
             it.source.group_id == old_group && it.requested_at > cluster.checks.diverged_until()
         };
@@ -340,16 +345,16 @@ impl Operator {
         }
     }
 
-    /// Checks the `report` of a recovery on node `first`, which must reach the entry `expected`, and wipes the other
-    /// nodes. Returns whether the run continues.
+    /// Checks that the recovery on node `first` reached the entry `expected`, and wipes the other
+    /// nodes. Returns whether the run can continue.
     fn begin_group(&self, first: u64, report: io::Result<Report>, expected: u64) -> bool {
         let (cluster, checks) = (&self.cluster, &self.cluster.checks);
-        trace::note(format_args!("node {first} begins a new group: {report:?}"));
+        trace::note(format_args!("node {first} starts a new group: {report:?}"));
         let report = match report {
             Ok(report) if report.last_index >= expected => report,
             other => {
                 trace::violation(format_args!(
-                    "a recovery does not reach entry {expected}: {other:?}"
+                    "recovery did not reach entry {expected}: {other:?}"
                 ));
                 return false;
             }
@@ -360,7 +365,7 @@ impl Operator {
             .chain(&report.unapplied)
             .for_each(|entries| self.excuse(entries.clone()));
         let mut history = self.history.lock();
-        // The operator accepts the loss of what only the destroyed disks had.
+        // Messages that existed only on the destroyed disks are an accepted loss.
         history.acknowledged.retain(|id, _| checks.stored_at(id).is_some());
         history.last_consumed.clear();
         if let Some(gap) = report.unapplied.first() {
@@ -381,8 +386,8 @@ impl Operator {
         true
     }
 
-    /// Adds the other nodes to the new group of node `first`, and deletes the objects of the old group once
-    /// `raftmq cluster status` allows that.
+    /// Adds the other nodes to the new group of node `first`, and deletes the old group's objects
+    /// once `raftmq cluster status` no longer reports that they are needed.
     async fn complete_group(&self, first: u64, old_group: u64) {
         let cluster = &self.cluster;
         if draw().once_in(2) {
@@ -404,7 +409,7 @@ impl Operator {
             };
             if !eventually(REJOIN, is_copied).await {
                 trace::violation(format_args!(
-                    "the new group does not copy the objects of the old one"
+                    "the new group did not copy the objects of the old group"
                 ));
             }
             // The old group may have uploaded nothing.
@@ -413,19 +418,20 @@ impl Operator {
         }
     }
 
-    /// Checks, after the last fault, that each node can lead, that a backup succeeds, and that the log shrinks.
+    /// Checks, after the last fault, that each node can lead, that a backup succeeds, and that the
+    /// log shrinks.
     pub async fn check_group_works(&self) {
         let cluster = &self.cluster;
         faults::rejoined(cluster).await;
         let sealed =
             cluster.leading().map_or(0, |(_, it)| it.raft().applied().open_segment.first_index);
         for node_id in cluster.ids() {
-            self.insist("let a node lead", async || {
-                faults::transfer(cluster, cluster.leader().context("nobody leads")?, Some(node_id))
+            self.insist("transfer leadership", async || {
+                faults::transfer(cluster, cluster.leader().context("no leader")?, Some(node_id))
                     .await;
                 let leads =
                     eventually(Duration::from_secs(2), || cluster.leader() == Some(node_id));
-                anyhow::ensure!(leads.await, "node {node_id} does not take over");
+                anyhow::ensure!(leads.await, "node {node_id} did not become the leader");
                 Ok(())
             })
             .await;
@@ -440,7 +446,7 @@ impl Operator {
         {
             let first_files = Vec::from_iter(first_files());
             trace::violation(format_args!(
-                "the logs do not shrink to entry {sealed}: they begin at {first_files:?}"
+                "the logs did not shrink to entry {sealed}: they start at {first_files:?}"
             ));
         }
     }
@@ -450,7 +456,7 @@ impl Operator {
 async fn read_backup(raft: RaftHandle) -> anyhow::Result<Backup> {
     let requested_at = raft.status().applied_index;
     let mut guard = raft.begin_backup().await.map_err(anyhow::Error::msg)?;
-    let source = guard.next().await.context("the node offers no snapshot")??;
+    let source = guard.next().await.context("the node offered no snapshot")??;
     let mut files = Vec::new();
     for file in &source.files {
         let request = wire::ReadSnapshotFileRequest {
@@ -459,7 +465,7 @@ async fn read_backup(raft: RaftHandle) -> anyhow::Result<Backup> {
         };
         let chunks = raft.read_backup_file(&request)?.map_ok(|chunk| chunk.data.to_vec());
         files.push(chunks.try_concat().await?);
-        // A slow reader holds its snapshot while retention runs.
+        // Read slowly, so that the snapshot stays pinned while retention runs.
         tokio::time::sleep(draw().micros(0, 300_000)).await;
     }
     let mut first_index = source.needed_first_index;

@@ -1,7 +1,8 @@
-//! What a seed stands for: sizes, timings and which faults may happen.
+//! Derives the parameters of a run from its seed: sizes, timings and enabled faults.
 //!
-//! Swarm testing (Groce et al., ISSTA 2012): each seed leaves out some features and kinds of faults, and stretches some parameters, so that no
-//! fixed mixture hides what only shows without a certain fault, or with few of them.
+//! This is swarm testing (Groce et al., ISSTA 2012). Each seed omits some features and fault kinds
+//! and skews some parameters, because a fixed mix would hide bugs that appear only when a fault is
+//! absent or rare.
 
 use std::time::Duration;
 
@@ -14,68 +15,71 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::loss::Loss;
 
-/// One kind of fault.
+/// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// A process is killed; its host keeps running.
     Kill,
-    /// A host loses power, between any two changes of its disk.
+    /// A host loses power between two arbitrary disk operations.
     PowerCut,
     /// All hosts lose power at once.
     PowerCutAll,
     /// A process stalls for a while.
     Pause,
-    /// A node is cut off from the others, in both directions or one.
+    /// A node is isolated from the others, in one or both directions.
     CutOff,
-    /// Two groups of nodes cannot reach each other.
+    /// The network is partitioned into two sets of nodes.
     Split,
-    /// Links lose packets and are slow.
+    /// Links drop and delay packets.
     BadLinks,
-    /// Flushes of a disk take long.
+    /// A disk flushes slowly.
     SlowDisk,
-    /// A disk does not flush at all for a while.
+    /// A disk completes no flush for a while.
     HungDisk,
     /// A flush fails.
     FailedFlush,
-    /// The leader is asked to hand over.
+    /// The leader is requested to transfer leadership.
     Transfer,
     /// A wall clock jumps.
     Clock,
-    /// A node is away for long.
+    /// A node is down for a long time.
     Away,
-    /// A bit on the disk of a stopped node flips.
+    /// A bit flips on the disk of a stopped node.
     Damage,
-    /// A node comes back with an empty disk.
+    /// A node restarts with an empty disk.
     EmptyDisk,
-    /// The same, and its connections break while it installs a snapshot, which takes long.
+    /// A node restarts with an empty disk, and its connections break during a slow snapshot
+    /// installation.
     InterruptedInstall,
-    /// The same, and its process dies while it installs a snapshot.
+    /// A node restarts with an empty disk and crashes while it installs a snapshot.
     KilledInstall,
-    /// The same, and the disk has room for the data, but not twice.
+    /// A node restarts with an empty disk that is too small for two copies of the data.
     SmallDisk,
-    /// The same over a slow link, while clients keep running.
+    /// A node restarts with an empty disk and catches up over a slow link while clients keep
+    /// running.
     SlowJoin,
-    /// The same, and the disk from which its snapshot comes reads nothing more.
+    /// A node restarts with an empty disk, and reads hang on the node that sends it the snapshot.
     HungSource,
-    /// A disk loses something while its node is down.
+    /// A disk loses data while its node is down.
     Loses(Loss),
-    /// An old entry of a node is damaged, it leads, and another node needs the entry.
+    /// A node with a corrupt old entry becomes the leader, and another node needs that entry.
     DamagedSource,
-    /// All nodes stop, and only two start again, each of which needs entries that the other one has.
+    /// All nodes stop and only two restart, each of which needs an entry from the other.
     DamagedPair,
-    /// All disks are slow from here on, and leaders die.
+    /// All disks become slow for the rest of the fault phase, and the leader is killed.
     SlowDisks,
-    /// Snapshots take longer than a round of retention waits for them.
+    /// Snapshots take longer than a retention round waits for them.
     SlowSnapshots,
-    /// The leader reads slowly what a follower lacks that was away, and builds a snapshot.
+    /// The leader builds a snapshot while it slowly reads the entries that a returning follower
+    /// lacks.
     SlowReads,
-    /// A second process takes itself for a member, with an empty disk and another address.
+    /// A second process claims a member's node id, with an empty disk and a different address.
     Stray,
     /// A node with a new id replaces a member, which may be dead.
     Replace,
-    /// The same entry is corrupt on all nodes, and an operator accepts its loss.
+    /// One entry is corrupt on all nodes, and an operator accepts its loss.
     LostEntry,
-    /// A node's state becomes different from that of the others.
+    /// A node's state diverges from the state of the other nodes.
     Diverge,
     /// The object store completes no write for a while.
     HungStore,
@@ -117,7 +121,7 @@ impl Feature {
 }
 
 impl Fault {
-    /// What every seed chooses from.
+    /// The basic faults, from which every seed picks a subset.
     pub const ALL: &[Self] = &[
         Self::Kill,
         Self::PowerCut,
@@ -137,7 +141,7 @@ impl Fault {
     ];
 }
 
-/// A run.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
     seed: u64,
@@ -147,57 +151,58 @@ pub struct Plan {
     pub retention: Duration,
     /// The age at which a segment moves to the object store, with [`Feature::Tiering`].
     pub tier_after: Duration,
-    /// Nodes of the group.
+    /// The number of nodes in the group.
     pub node_count: u64,
-    /// How long the fault phase lasts.
+    /// The duration of the fault phase.
     pub chaos: Duration,
-    /// Which happen; some more often than others.
+    /// The enabled faults. A fault that is listed more than once is chosen more often.
     pub faults: Vec<Fault>,
-    /// Pause between two faults, milliseconds: shortest, longest.
+    /// The minimum and maximum pause between two faults, in milliseconds.
     pub between_faults_ms: (u64, u64),
-    /// How long a fault lasts, milliseconds: shortest, longest.
+    /// The minimum and maximum duration of a fault, in milliseconds.
     pub fault_ms: (u64, u64),
-    /// Raft's timing.
+    /// The Raft heartbeat interval and election timeouts.
     pub timing: Timing,
-    /// Size of a segment.
+    /// The size of a log segment.
     pub segment_bytes: u64,
-    /// What retention keeps; 0: everything.
+    /// The log size that retention keeps. 0 means no limit.
     pub retention_bytes: u64,
-    /// How often it looks.
+    /// The interval between retention rounds.
     pub retention_interval: Duration,
-    /// Time on healthy links, microseconds: shortest, longest.
+    /// The minimum and maximum latency of a healthy link, in microseconds.
     pub delay_us: (u64, u64),
-    /// Time of a healthy flush, microseconds: shortest, longest.
+    /// The minimum and maximum latency of a healthy flush, in microseconds.
     pub flush_us: (u64, u64),
-    /// Clients that send.
+    /// The number of producers.
     pub producers: u64,
-    /// Clients that receive.
+    /// The number of consumers.
     pub consumers: u64,
-    /// Pause of a producer between two sends, milliseconds: shortest, longest.
+    /// The minimum and maximum pause of a producer between two sends, in milliseconds.
     pub think_ms: (u64, u64),
-    /// Longest body.
+    /// The maximum size of a message body.
     pub body_bytes_max: usize,
-    /// Messages of one send, at most.
+    /// The maximum number of messages per send.
     pub messages_max: usize,
-    /// Queues of the topic.
+    /// The number of queues per topic.
     pub queue_count: u32,
-    /// The consumer group gets the messages of a message group in order.
+    /// Whether the consumer group receives each message group in order.
     pub fifo: bool,
-    /// When a send is acknowledged.
+    /// Whether a send is flushed before it is acknowledged.
     pub flush: FlushMode,
-    /// Files and connections that a process may have open.
+    /// The maximum number of files and connections that a process may have open.
     pub open_files_max: u64,
-    /// Bodies contain entries as the log holds them.
+    /// Whether message bodies contain valid log frames.
     pub frames_in_bodies: bool,
 }
 
-/// A plan that goes for one kind of fault, whatever the seed says of it.
+/// A named plan that overrides parts of a seed's plan to target one scenario.
 pub struct Directed {
-    /// For the command line.
+    /// The name used on the command line.
     pub name: &'static str,
-    /// What is to hold.
+    /// The property that the plan checks.
     pub holds: &'static str,
-    /// The product has this fault: only runs that ask for the plan have it. Otherwise seeds choose it.
+    /// Whether the plan exposes a known, unfixed bug. Such a plan runs only when it is requested by
+    /// name; seeds pick the other plans at random.
     pub open: bool,
     change: fn(&mut Plan),
 }
@@ -206,13 +211,13 @@ pub struct Directed {
 pub const DIRECTED: &[Directed] = &[
     Directed {
         name: "swarm",
-        holds: "any combination of features, admin operations and faults keeps every acknowledged message",
+        holds: "no mix of features, admin operations and faults loses acknowledged messages",
         open: false,
         change: Plan::swarm,
     },
     Directed {
         name: "interrupted-install",
-        holds: "a snapshot whose transfer breaks while it is installed brings all messages",
+        holds: "a node gets all messages even if its snapshot transfer is interrupted",
         open: false,
         change: |plan| {
             plan.only(&[Fault::InterruptedInstall]);
@@ -221,7 +226,7 @@ pub const DIRECTED: &[Directed] = &[
     },
     Directed {
         name: "killed-install",
-        holds: "a node that dies while it installs a snapshot starts again",
+        holds: "a node that crashes while installing a snapshot can restart",
         open: false,
         change: |plan| {
             plan.only(&[Fault::KilledInstall]);
@@ -230,7 +235,7 @@ pub const DIRECTED: &[Directed] = &[
     },
     Directed {
         name: "small-disk",
-        holds: "an emptied node needs no room for a second copy",
+        holds: "a wiped node does not need disk space for a second copy of the data",
         open: false,
         change: |plan| {
             plan.only(&[Fault::SmallDisk]);
@@ -239,7 +244,7 @@ pub const DIRECTED: &[Directed] = &[
     },
     Directed {
         name: "slow-join",
-        holds: "an emptied node is taken in again while clients go on",
+        holds: "a wiped node rejoins over a slow link while clients keep running",
         open: false,
         change: |plan| {
             plan.only(&[Fault::SlowJoin]);
@@ -248,7 +253,7 @@ pub const DIRECTED: &[Directed] = &[
     },
     Directed {
         name: "hung-source",
-        holds: "an emptied node gives up a source whose disk hangs, and takes another one",
+        holds: "a wiped node switches to another snapshot source if the source's disk hangs",
         open: false,
         change: |plan| {
             plan.only(&[Fault::HungSource]);
@@ -257,7 +262,7 @@ pub const DIRECTED: &[Directed] = &[
     },
     Directed {
         name: "lost-log",
-        holds: "a node that lost what it promised does not go on as a voter",
+        holds: "a node that lost log entries or its vote does not remain a voter",
         open: false,
         change: |plan| {
             let losses = [Loss::NewestSegment, Loss::Log, Loss::LogAndTables, Loss::Vote];
@@ -266,7 +271,7 @@ pub const DIRECTED: &[Directed] = &[
     },
     Directed {
         name: "lost-old-segments",
-        holds: "a node that lost old messages gets them again",
+        holds: "a node that lost old segments fetches them again",
         open: false,
         change: |plan| {
             plan.only(&[Fault::Loses(Loss::OldSegments)]);
@@ -275,7 +280,7 @@ pub const DIRECTED: &[Directed] = &[
     },
     Directed {
         name: "lost-tables",
-        holds: "a node makes its tables again when they are lost, in part or whole, or copies others",
+        holds: "a node rebuilds or copies its state store after losing part or all of it",
         open: false,
         change: |plan| {
             let losses = [Loss::Tables, Loss::SomeTables, Loss::TablesAndSnapshots];
@@ -285,13 +290,13 @@ pub const DIRECTED: &[Directed] = &[
     },
     Directed {
         name: "lost-mark",
-        holds: "a node that lost nothing but the mark of its log goes on",
+        holds: "a node that lost only its flush checkpoint keeps working",
         open: false,
         change: |plan| plan.only(&[Fault::Loses(Loss::Mark)]),
     },
     Directed {
         name: "damaged-footer",
-        holds: "a node starts when only a footer is damaged",
+        holds: "a node starts if only a segment footer is corrupt",
         open: false,
         change: |plan| {
             plan.only(&[Fault::Loses(Loss::Footer)]);
@@ -300,7 +305,7 @@ pub const DIRECTED: &[Directed] = &[
     },
     Directed {
         name: "frame-in-body",
-        holds: "a node starts after a power cut, whatever is in the messages",
+        holds: "a node restarts after a power loss, whatever the message bodies contain",
         open: false,
         change: |plan| {
             plan.only(&[Fault::PowerCut]);
@@ -310,8 +315,9 @@ pub const DIRECTED: &[Directed] = &[
     },
     Directed {
         name: "async-flush",
-        holds: "a node that acknowledges before it flushes starts after a power cut",
-        // One seed in 300: Raft trips over the loss (in debug builds only) before the node notices it.
+        holds: "a node with asynchronous flushing restarts after a power loss",
+        // Fails for about one seed in 300: in debug builds, Raft runs into the lost entries before
+        // the node detects the loss.
         open: true,
         change: |plan| {
             plan.only(&[Fault::PowerCut]);
@@ -321,29 +327,30 @@ pub const DIRECTED: &[Directed] = &[
     },
     Directed {
         name: "few-descriptors",
-        holds: "open files do not grow with the log",
+        holds: "the number of open files does not grow with the log",
         open: false,
         change: |plan| {
             plan.only(&[Fault::Kill]);
             plan.keeps_all();
-            // A segment for each message or two.
+            // Each segment holds only one or two messages.
             plan.segment_bytes = 1 << 10;
             plan.open_files_max = 160;
         },
     },
     Directed {
         name: "slow-disks",
-        holds: "a group whose disks are all slow still elects",
+        holds: "a group elects a leader even if all its disks are slow",
         open: false,
         change: |plan| {
             plan.only(&[Fault::SlowDisks]);
-            // A new segment costs several flushes, and real ones take more than a second to fill.
+            // Creating a segment costs several flushes, and real segments take more than a second
+            // to fill.
             plan.segment_bytes = 128 << 10;
         },
     },
     Directed {
         name: "slow-snapshots",
-        holds: "retention goes on when a snapshot takes longer than one of its rounds",
+        holds: "retention makes progress when a snapshot takes longer than a retention round",
         open: false,
         change: |plan| {
             plan.only(&[Fault::SlowSnapshots]);
@@ -352,18 +359,18 @@ pub const DIRECTED: &[Directed] = &[
     },
     Directed {
         name: "slow-reads",
-        holds: "a leader that reads slowly and builds a snapshot goes on leading while a follower returns",
+        holds: "a leader with slow reads keeps leading during a snapshot and a follower's catch-up",
         open: false,
         change: |plan| {
             plan.only(&[Fault::SlowReads]);
             plan.keeps_all();
-            // A segment is read at once, and takes longer than a leader may be silent.
+            // A segment is read in one operation, which takes longer than the election timeout.
             plan.segment_bytes = 128 << 10;
         },
     },
     Directed {
         name: "damaged-source",
-        holds: "an entry that a leader can no longer read does not end it",
+        holds: "a leader survives an entry that it can no longer read",
         open: false,
         change: |plan| {
             plan.only(&[Fault::DamagedSource]);
@@ -372,7 +379,7 @@ pub const DIRECTED: &[Directed] = &[
     },
     Directed {
         name: "damaged-pair",
-        holds: "two nodes that need entries of each other start without the third",
+        holds: "two nodes that need entries from each other start without the third node",
         open: false,
         change: |plan| {
             plan.only(&[Fault::DamagedPair]);
@@ -382,29 +389,30 @@ pub const DIRECTED: &[Directed] = &[
     },
     Directed {
         name: "stray-process",
-        holds: "a second process with the number of a living member changes nothing",
+        holds: "a second process with the node id of a live member has no effect",
         open: false,
         change: |plan| plan.only(&[Fault::Stray]),
     },
 ];
 
 impl Plan {
-    /// The run of `seed`, directed by the plan called `name`, if there is one.
+    /// Returns the plan for `seed`, modified by the directed plan called `name`. Without a name,
+    /// the seed picks a directed plan or the swarm plan.
     ///
     /// # Errors
-    /// No plan is called so.
+    /// Fails if no directed plan is called `name`.
     pub fn new(seed: u64, name: Option<&str>) -> anyhow::Result<Self> {
         let mut plan = Self::of(seed);
         let directed = match name {
             Some(name) => DIRECTED.iter().find(|directed| directed.name == name),
             None => {
                 let closed = DIRECTED.iter().filter(|directed| !directed.open);
-                // As many seeds have one of them as have none.
+                // Half of the seeds get a directed plan.
                 let choices = closed.map(Some).flat_map(|directed| [directed, None]);
                 choices.choose(&mut ChaCha8Rng::seed_from_u64(!seed)).flatten()
             }
         };
-        anyhow::ensure!(name.is_none() || directed.is_some(), "there is no such plan: {name:?}");
+        anyhow::ensure!(name.is_none() || directed.is_some(), "unknown plan: {name:?}");
         directed.map_or(Self::swarm as fn(&mut Self), |directed| directed.change)(&mut plan);
         Ok(plan)
     }
@@ -450,21 +458,21 @@ impl Plan {
         self.faults = faults.to_vec();
     }
 
-    /// With a log that is trimmed, so that an emptied node needs a snapshot.
+    /// Enables size-based retention, so that a wiped node needs a snapshot.
     fn trims(&mut self) {
         self.some_load();
         self.segment_bytes = 16 << 10;
         self.retention_bytes = 6 * self.segment_bytes;
     }
 
-    /// With a log that is never trimmed and has many segments.
+    /// Disables retention and uses small segments, so that the log has many of them.
     fn keeps_all(&mut self) {
         self.some_load();
         self.segment_bytes = 4 << 10;
         self.retention_bytes = 0;
     }
 
-    /// About 20 KB a second.
+    /// Configures a load of about 20 KB/s.
     fn some_load(&mut self) {
         self.chaos = Duration::from_secs(30);
         self.producers = 2;
@@ -491,7 +499,7 @@ impl Plan {
         let body_bytes_max = pick(&[20, 300, 2500]) as usize;
         let messages_max = pick(&[1, 1, 4]) as usize;
         let queue_count = pick(&[1, 2, 5]) as u32;
-        // Each kind is in with one chance in two; a run without any would be for nothing.
+        // Enable each fault with a probability of one half, but always at least one fault.
         let mut faults: Vec<Fault> =
             Fault::ALL.iter().copied().filter(|_| rng.random_bool(0.5)).collect();
         if faults.is_empty() {

@@ -1,4 +1,4 @@
-//! One seed: build the group, torment it, heal it, and see what is left.
+//! Runs one seed: starts the group, injects faults, heals them, and verifies the final state.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -26,83 +26,83 @@ use crate::load::Load;
 use crate::operator::Operator;
 use crate::plan::Plan;
 
-/// Time for the group to come to rest when nothing is broken any more.
+/// The time for the group to converge after all faults are healed.
 const HEALING: Duration = Duration::from_secs(240);
-/// Time for a new group to serve.
+/// The time for a new group to start serving.
 const FOUNDING: Duration = Duration::from_secs(30);
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
-/// Time for a node to get back what its disk has lost.
+/// The time for a node to fetch the data that its disk lost.
 const REPAIR: Duration = Duration::from_secs(60);
-/// Time to read everything that a node holds.
+/// The time for reading all messages of a node.
 const READ_MAX: Duration = Duration::from_secs(60);
-/// Time to elect a leader for a majority that nothing keeps from it.
+/// The time within which a healthy quorum must elect a leader.
 const ELECTION_MAX: Duration = Duration::from_secs(25);
 
-/// What a run was and found.
+/// The result and statistics of a run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Report {
     /// The seed.
     pub seed: u64,
-    /// What happened that must not, if something did.
+    /// The first invariant violation, if any.
     pub violation: Option<String>,
-    /// Hash of all events.
+    /// The hash of all trace events.
     pub trace_hash: String,
-    /// How many there were.
+    /// The number of trace events.
     pub events: u64,
-    /// Virtual time.
+    /// The virtual time that elapsed.
     pub simulated_ms: u64,
-    /// Nodes of the group.
+    /// The number of nodes in the group.
     pub node_count: u64,
-    /// Faults made.
+    /// The number of injected faults.
     pub faults: u64,
-    /// Calls of clients; those without an outcome; sends acknowledged; messages consumed.
+    /// The number of client requests.
     pub calls: u64,
-    /// See above.
+    /// The number of client requests with an unknown outcome.
     pub unknown: u64,
-    /// See above.
+    /// The number of messages whose send was acknowledged.
     pub acknowledged: u64,
-    /// See above.
+    /// The number of consumed messages.
     pub consumed: u64,
-    /// Entries committed.
+    /// The number of committed entries.
     pub entries: u64,
-    /// Terms that had a leader.
+    /// The number of terms that had a leader.
     pub leaders: u64,
-    /// Incarnations of nodes beyond the first.
+    /// The number of node restarts.
     pub restarts: u64,
-    /// Snapshots that were installed.
+    /// The number of installed snapshots.
     pub snapshots_installed: u64,
-    /// Changes of disks.
+    /// The number of modifying disk operations.
     pub disk_changes: u64,
 }
 
-/// Runs `seed` in this process, which must do nothing else; directed by the plan called `plan`, if any.
+/// Runs `seed`, optionally with the directed plan called `plan`. The process must do nothing else.
 ///
 /// # Errors
-/// The trace cannot be written, the runtime cannot be made, or there is no such plan. A violation is no
-/// error.
+/// Fails if the plan is unknown, the process was not started by `sim run`, or the trace file or the
+/// runtime cannot be created. An invariant violation is not an error; it is part of the report.
 pub fn run(seed: u64, plan: Option<&str>, trace_file: Option<&Path>) -> anyhow::Result<Report> {
     let plan = Plan::new(seed, plan)?;
     anyhow::ensure!(
         std::env::var("RAFTMQ_SIM_SEED").is_ok_and(|text| text == seed.to_string()),
-        "the entropy of the system is not taken away; start it with: sim run --seeds {seed}"
+        "system entropy is not deterministic in this process; use: sim run --seeds {seed}"
     );
     draw().seed(seed);
     votes::listen();
     if let Some(path) = trace_file {
         let file = std::fs::File::create(path);
-        trace::to_file(file.with_context(|| format!("could not create {}", path.display()))?);
+        trace::to_file(file.with_context(|| format!("failed to create {}", path.display()))?);
     }
     std::panic::set_hook(Box::new(|panic| {
         let process = Process::try_current();
-        // What a dead process does on its way down is nothing that happens.
+        // Ignore panics in a killed process: a real process would no longer be running.
         if process.as_ref().is_none_or(|process| !process.is_dead()) {
-            trace::violation(format_args!("{process:?} panics: {panic}"));
+            trace::violation(format_args!("{process:?} panicked: {panic}"));
         }
     }));
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
     let report = runtime.block_on(simulate(seed, plan));
-    // The tasks of dead processes are never ended, here neither.
+    // The tasks of killed processes must never be dropped, so leak the runtime.
     std::mem::forget(runtime);
     Ok(report)
 }
@@ -150,7 +150,7 @@ async fn until_violated() {
     }
 }
 
-/// Ends when nobody has led for long, although nothing keeps a majority from electing somebody.
+/// Reports a violation and returns if a healthy quorum has had no leader for too long.
 async fn until_without_leader(cluster: &Cluster) {
     let mut without_since = Instant::now();
     loop {
@@ -160,7 +160,7 @@ async fn until_without_leader(cluster: &Cluster) {
             without_since = Instant::now();
         } else if without_since.elapsed() > ELECTION_MAX {
             trace::violation(format_args!(
-                "nobody has led for {} s, and a majority is healthy",
+                "no leader was elected for {} s although a quorum is healthy",
                 ELECTION_MAX.as_secs()
             ));
             return;
@@ -181,7 +181,7 @@ impl Progress {
             tokio::spawn(self.cluster.clone().supervise(node_id));
         }
         if tokio::time::timeout(FOUNDING, self.load.prepare()).await.is_err() {
-            trace::violation(format_args!("a new group does not serve"));
+            trace::violation(format_args!("the new group did not start serving"));
             return;
         }
         let (stop, stopped) = watch::channel(false);
@@ -196,20 +196,20 @@ impl Progress {
         tokio::spawn(self.load.clone().answer_checks());
         let operator = Operator::start(self.cluster.clone(), self.load.history.clone());
         self.faults = faults::torment(&operator).await;
-        trace::note(format_args!("everything is well from here on"));
+        trace::note(format_args!("all faults are healed"));
         heal.send_replace(true);
         operator.check_group_works().await;
         stop.send_replace(true);
         let until = Instant::now() + HEALING;
         for producer in producers {
-            // A producer has no other end than this.
+            // A producer that does not stop is abandoned at the deadline.
             let _ = tokio::time::timeout_at(until, producer).await;
         }
         while let Some(lacking) = self.lacks() {
             if Instant::now() >= until {
-                // What is wrong with the messages may be the reason.
+                // Inspect the messages first, because a problem with them may be the root cause.
                 self.inspect().await;
-                trace::violation(format_args!("the group does not come to rest: {lacking}"));
+                trace::violation(format_args!("the group did not converge: {lacking}"));
                 return;
             }
             tokio::time::sleep(LOOK_INTERVAL).await;
@@ -217,10 +217,10 @@ impl Progress {
         self.inspect().await;
     }
 
-    /// What there is to wait for.
+    /// Returns the reason why the group has not converged yet, or `None` if it has.
     fn lacks(&self) -> Option<String> {
         if self.cluster.leader().is_none() {
-            return Some("nobody leads".to_owned());
+            return Some("there is no leader".to_owned());
         }
         if !self.cluster.agrees() {
             let says = |node_id| {
@@ -232,7 +232,7 @@ impl Progress {
             return Some(format!("the nodes differ: {nodes:?}"));
         }
         if self.cluster.ids().any(|id| self.cluster.node(id).is_some_and(|it| it.1.has_timers())) {
-            return Some("something is still to happen at its time".to_owned());
+            return Some("timers are still pending".to_owned());
         }
         if !self.cluster.checks.is_flushed() {
             return None;
@@ -247,7 +247,7 @@ impl Progress {
             .filter(|id| self.cluster.checks.stored_at(id).is_none_or(|index| index >= trimmed))
             .collect();
         let first = missing.first()?;
-        Some(format!("{} acknowledged messages were not consumed, {first} first", missing.len()))
+        Some(format!("{} acknowledged messages are unconsumed, first {first}", missing.len()))
     }
 
     fn trimmed_before(&self) -> u64 {
@@ -255,7 +255,7 @@ impl Progress {
         nodes.map(|(_, broker)| broker.trimmed_before()).max().unwrap_or(0)
     }
 
-    /// The final inspection, once all activity has stopped.
+    /// Verifies the logs and messages of all nodes at the end of the run.
     async fn inspect(&self) {
         self.cluster.checks.logs_match(self.cluster.ids());
         // Retention keeps running, so contents are compared only between equal state hashes.
@@ -268,10 +268,10 @@ impl Progress {
                 let contents = process.run(async move { reader.contents() });
                 let Ok(contents) = tokio::time::timeout(READ_MAX, contents).await else {
                     return trace::violation(format_args!(
-                        "node {node_id} does not finish reading"
+                        "reading the messages of node {node_id} timed out"
                     ));
                 };
-                // What a disk has lost may still be on its way from another node.
+                // The node may still be fetching lost data from a peer.
                 let is_whole = contents.iter().all(|message| message.body.is_ok());
                 if is_whole || Instant::now() >= until {
                     self.check_node(node_id, &contents);
@@ -280,7 +280,8 @@ impl Progress {
                             contents_by_hash.entry(hash).or_insert((node_id, contents.clone()));
                         if *expected != contents {
                             trace::violation(format_args!(
-                                "nodes {first} and {node_id} have equal state hashes and different messages"
+                                "nodes {first} and {node_id} have equal state hashes but different \
+                                 messages"
                             ));
                         }
                     }
@@ -291,14 +292,15 @@ impl Progress {
         }
     }
 
-    /// Checks that a node holds every acknowledged message that was not deleted, replaced or accepted as lost.
+    /// Checks that a node holds every acknowledged message that was not deleted, replaced or
+    /// accepted as lost.
     fn check_node(&self, node_id: u64, contents: &[Stored]) {
         let (checks, trimmed) = (&self.cluster.checks, self.trimmed_before());
         let history = self.load.history.lock();
         check_contents(node_id, contents, &history);
         let held: BTreeMap<&str, i64> =
             contents.iter().map(|m| (m.message_id.as_str(), m.offset as i64)).collect();
-        // By key: the entry of its newest message that is held or lost.
+        // For each key, the log index of its newest message that is present or accepted as lost.
         let mut newest = BTreeMap::new();
         for (id, key) in &history.unread {
             if key.is_some() && (held.contains_key(id.as_str()) || history.lost.contains(id)) {
@@ -332,26 +334,26 @@ fn check_contents(node_id: u64, contents: &[Stored], history: &History) {
                 message.offset, message.queue_id
             )),
             Ok(body) if !body.starts_with(format!("{id}:").as_bytes()) => {
-                trace::violation(format_args!("node {node_id} holds another body for message {id}"))
+                trace::violation(format_args!("node {node_id} has the wrong body for message {id}"))
             }
             Ok(_) => (),
         }
         if !history.sent.contains_key(id) {
-            trace::violation(format_args!("node {node_id} holds {id:?}, which nobody sent"));
+            trace::violation(format_args!("node {node_id} has {id:?}, which was never sent"));
         }
         if let Some(Some(key)) = history.unread.get(id)
             && !keys.insert(key)
         {
-            trace::violation(format_args!("node {node_id} holds two messages with {key}"));
+            trace::violation(format_args!("node {node_id} has two messages with key {key}"));
         }
         if !ids.insert(id) {
-            trace::violation(format_args!("node {node_id} holds message {id} twice"));
+            trace::violation(format_args!("node {node_id} has message {id} twice"));
         }
     }
 }
 
 impl Report {
-    /// Of a run that could not tell what it found.
+    /// Creates the report for a run that crashed or hung before it could report.
     pub fn failed(seed: u64, violation: String) -> Self {
         Self {
             seed,

@@ -1,4 +1,4 @@
-//! Many seeds: a process for each, with nothing in it that the seed does not decide.
+//! Runs many seeds, each in a separate process whose behaviour depends only on the seed.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -15,22 +15,22 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::run::Report;
 
 const ENTROPY: &str = include_str!("../entropy.c");
-/// Longest time of one seed, on a busy machine. A run that hangs is a finding too.
+/// The wall-clock timeout of one seed, chosen for a busy machine. A hang counts as a failure.
 const SEED_LIMIT: Duration = Duration::from_secs(300);
 
-/// How to run seeds.
+/// Options for running a set of seeds.
 pub struct Suite {
-    /// Processes at a time.
+    /// The number of processes to run in parallel.
     pub jobs: usize,
-    /// Where traces and the entropy library go.
+    /// The directory for traces and the compiled entropy library.
     pub directory: PathBuf,
-    /// The plan that directs them, if one does.
+    /// The name of the directed plan, if any.
     pub plan: Option<String>,
-    /// The planted bug, if the product is to have one.
+    /// The name of the injected bug to enable, if any.
     pub bug: Option<String>,
-    /// Write the trace of each seed.
+    /// Whether to write the trace of every seed.
     pub trace: bool,
-    /// End with the first seed that fails.
+    /// Whether to stop starting seeds after the first failure.
     pub stop_at_first: bool,
 }
 
@@ -41,10 +41,11 @@ struct Running {
 }
 
 impl Suite {
-    /// Runs `seeds`, calling `done` for each that is over.
+    /// Runs `seeds` and calls `done` with the report of each finished run.
     ///
     /// # Errors
-    /// A process cannot be started.
+    /// Fails if the output directory or the entropy library cannot be created, or if a process
+    /// cannot be started or awaited.
     pub fn run(
         &self,
         seeds: impl IntoIterator<Item = u64>,
@@ -80,7 +81,7 @@ impl Suite {
         }
     }
 
-    /// Where the trace of `seed` is, when it is written.
+    /// Returns the path of the trace file for `seed`.
     pub fn trace_file(&self, seed: u64) -> PathBuf {
         self.directory.join(format!("seed-{seed}.trace"))
     }
@@ -94,7 +95,7 @@ impl Suite {
         if self.trace {
             command.arg("--trace").arg(self.trace_file(seed));
         }
-        // Nothing of the surroundings: the length of a variable moves the stack.
+        // Inherit no environment variables: their lengths shift stack addresses.
         command.env_clear();
         if let Some(bug) = &self.bug {
             command.env("RAFTMQ_PLANTED_BUG", bug);
@@ -106,7 +107,7 @@ impl Suite {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
-            .context("could not start a run")?;
+            .context("failed to start a simulation process")?;
         Ok(Running { seed, child, started: Instant::now() })
     }
 }
@@ -120,17 +121,18 @@ fn finish(mut one: Running, over: bool) -> anyhow::Result<Report> {
     let report = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| {
         let text = String::from_utf8_lossy(&output.stderr);
         let tail: Vec<&str> = text.lines().rev().take(5).collect();
-        let how = if over { format!("it ended with {}", output.status) } else { hung() };
+        let how = if over { format!("the run exited with {}", output.status) } else { hung() };
         Report::failed(seed, format!("{how}: {}", tail.join(" | ")))
     });
     Ok(report)
 }
 
 fn hung() -> String {
-    format!("it did not end within {} s", SEED_LIMIT.as_secs())
+    format!("the run timed out after {} s", SEED_LIMIT.as_secs())
 }
 
-/// The library that takes entropy away, compiled once for each content.
+/// Returns the path of the preload library that makes system entropy deterministic. The library is
+/// compiled once for each version of its source.
 fn entropy(directory: &Path) -> anyhow::Result<PathBuf> {
     let library = directory.join(format!("entropy-{:016x}.so", xxh3_64(ENTROPY.as_bytes())));
     if !library.exists() {
@@ -141,9 +143,9 @@ fn entropy(directory: &Path) -> anyhow::Result<PathBuf> {
             .args(["-O2", "-fPIC", "-shared", "-o"])
             .args([&built, &source])
             .status()
-            .context("a C compiler named cc is needed")?;
+            .context("failed to run cc; install a C compiler")?;
         std::fs::remove_file(&source)?;
-        anyhow::ensure!(compiled.success(), "could not compile entropy.c");
+        anyhow::ensure!(compiled.success(), "failed to compile entropy.c");
         std::fs::rename(&built, &library)?;
     }
     Ok(library.canonicalize()?)

@@ -1,4 +1,5 @@
-//! What each node has promised in elections, as its log lines tell: from there on it must hold.
+//! Tracks the Raft votes that each node has persisted, by observing its log events, and checks that
+//! no node contradicts an earlier vote.
 
 use std::collections::BTreeMap;
 
@@ -17,13 +18,13 @@ use tracing_subscriber::layer::Context;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-/// The module that stores votes, and says so at the level `debug` when they are durable.
+/// The `tracing` target that logs a `debug` event when a vote has become durable.
 const SOURCE: &str = "raftmq_raft_store::log_store";
 
-/// The last vote of each node.
+/// The last persisted vote of each node.
 static PROMISED: Mutex<BTreeMap<u64, VoteRecord>> = Mutex::new(BTreeMap::new());
 
-/// Begins to listen, and to copy the warnings of the nodes into the trace.
+/// Installs a `tracing` subscriber that tracks votes and copies the nodes' warnings to the trace.
 pub fn listen() {
     let votes = Targets::new().with_target(SOURCE, LevelFilter::DEBUG);
     let warnings = Targets::new().with_target("raftmq", LevelFilter::WARN);
@@ -33,12 +34,12 @@ pub fn listen() {
         .init();
 }
 
-/// The last vote that `node_id` made durable, as far as it knew.
+/// Returns the last vote that `node_id` reported as durable.
 pub fn promised(node_id: u64) -> Option<VoteRecord> {
     PROMISED.lock().get(&node_id).copied()
 }
 
-/// The node comes back as somebody else, who has promised nothing.
+/// Forgets the vote of a node that rejoins with a new identity and is not bound by earlier votes.
 pub fn forget(node_id: u64) {
     PROMISED.lock().remove(&node_id);
 }
@@ -75,16 +76,16 @@ impl<S: Subscriber> Layer<S> for Votes {
 fn promise(node_id: u64, vote: VoteRecord) {
     let before = PROMISED.lock().insert(node_id, vote);
     let Some(before) = before else { return };
-    // A candidate may follow the leader that another node became in the same term.
+    // A candidate may later follow another node that won the election in the same term.
     let twice = before.term == vote.term
         && before.node_id != vote.node_id
         && (before.committed || !vote.committed);
     if twice || before.term > vote.term {
-        trace::violation(format_args!("node {node_id} promised {before:?} and then {vote:?}"));
+        trace::violation(format_args!("node {node_id} persisted {before:?} and then {vote:?}"));
     }
 }
 
-/// The fields of the log line.
+/// The fields of a vote log event.
 #[derive(Default)]
 struct Vote {
     term: Option<u64>,

@@ -1,2 +1,4 @@
-//! Has no tests, and makes `simulation/run.sh` possible: for a test program cargo also builds `sim`, with the same features of
-//! dependencies as for all other tests, so that these are not compiled again.
+//! An empty test target that `simulation/run.sh` builds.
+//!
+//! Building a test target makes Cargo also build the `sim` binary, with the same dependency
+//! features as all other tests, so the dependencies are not compiled again.

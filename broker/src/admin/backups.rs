@@ -1,4 +1,4 @@
-//! What `raftmq backup` reads from a node.
+//! Streams snapshot files and the log to `raftmq backup`, and records completed backups.
 
 use raftmq_proto::raftmq as wire;
 use tokio_stream::wrappers::ReceiverStream;
@@ -8,7 +8,7 @@ use super::change;
 use crate::node::Node;
 use crate::state::command::Command;
 
-/// An answer in parts.
+/// A streaming response.
 pub(crate) type Parts<T> = ReceiverStream<Result<T, Status>>;
 
 pub(crate) async fn begin(
@@ -16,7 +16,7 @@ pub(crate) async fn begin(
     request: wire::BeginBackupRequest,
 ) -> Result<Parts<wire::BackupSource>, Status> {
     if !request.at_leader && node.leading_term().is_some() {
-        return Err(Status::unavailable("this node leads, and a follower has more time"));
+        return Err(Status::unavailable("this node is the leader; back up from a follower instead"));
     }
     node.raft.begin_backup().await.map_err(Status::unavailable)
 }

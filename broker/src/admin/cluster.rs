@@ -1,4 +1,4 @@
-//! The nodes of the group, and the other groups of the cluster.
+//! Cluster administration: status, membership, leadership transfer, node settings and snapshots.
 
 use std::time::Duration;
 
@@ -12,12 +12,13 @@ use super::reading;
 use crate::node::Node;
 use crate::node::room;
 
-/// Longest wait for a member's status.
+/// The timeout of a status request to a member.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same for one of which the leader hears nothing. Pages of the console wait for it.
+/// The shorter timeout for a member that the leader considers unreachable. Console pages wait for
+/// it to elapse.
 const SILENT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Asks every member.
+/// Collects the status of all members of the broker group concurrently.
 pub(crate) async fn status(
     node: &Node,
     _: wire::ClusterStatusRequest,
@@ -26,7 +27,7 @@ pub(crate) async fn status(
     let voter_count = members.iter().filter(|member| member.voter).count() as u32;
     let own = node.config.node_id;
     if !members.iter().any(|member| member.node_id == own) {
-        // It says itself why it is not.
+        // Include this node anyway: its status explains why it is not a member.
         members.push(MemberInfo { node_id: own, ..MemberInfo::default() });
     }
     let asked = members.into_iter().map(async |member| {
@@ -65,7 +66,7 @@ pub(crate) async fn status(
     })
 }
 
-/// This group, and those that name servers know besides.
+/// Lists the local broker group, followed by the other groups registered with the name servers.
 pub(crate) async fn broker_groups(
     node: &Node,
     _: wire::ListBrokerGroupsRequest,
@@ -87,7 +88,7 @@ pub(crate) async fn broker_groups(
     })
 }
 
-/// The lag of each member, from what the leader knows.
+/// Sets the replication lag of each follower from the leader's matched indexes.
 fn note_lag(members: &mut [wire::MemberStatus]) {
     let leader = members
         .iter()
@@ -101,7 +102,7 @@ fn note_lag(members: &mut [wire::MemberStatus]) {
     }
 }
 
-/// The settings of this node.
+/// Lists the settings of this node.
 pub(crate) async fn settings(
     node: &Node,
     _: wire::ListSettingsRequest,
@@ -113,7 +114,7 @@ pub(crate) async fn settings(
     .await
 }
 
-/// Changes one of them until this node restarts.
+/// Changes a setting of this node until it restarts.
 pub(crate) async fn change_setting(
     node: &Node,
     request: wire::ChangeSettingRequest,
@@ -121,7 +122,7 @@ pub(crate) async fn change_setting(
     reading(node, move |node| {
         let settings = node.config.settings.as_ref();
         let settings =
-            settings.ok_or_else(|| Status::failed_precondition("no setting can change"))?;
+            settings.ok_or_else(|| Status::failed_precondition("settings are read-only"))?;
         settings.change(&request.key, &request.value).map_err(Status::invalid_argument)
     })
     .await
@@ -149,7 +150,7 @@ pub(crate) async fn add_node(
     let replaced = Some(request.replaced_node_id).filter(|node_id| *node_id != 0);
     let added = node.raft.add_node(&request.peer_address, replaced, request.has_begun).await;
     let added = added.map_err(|error| match error {
-        // It is busy or restarts, and the group continues the change.
+        // The new node is busy or restarting. The membership change continues, so a retry is safe.
         ChangeError::Unreachable { .. } if request.has_begun => {
             Status::unavailable(error.to_string())
         }

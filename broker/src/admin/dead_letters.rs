@@ -1,8 +1,8 @@
-//! Dead letters: which there are, back to where they came from, away for good.
+//! Lists dead letters, redrives them to their original topics, and purges them.
 //!
-//! Redriving and purging go in pages, so that an operator's call ends in time and the log is not filled
-//! at once. A page may take several commands. It can be asked for again: what moved is not there any
-//! more.
+//! Redrive and purge are paginated, so that a request finishes within its timeout and does not
+//! flood the log. One page may need several commands. Retrying a page is safe, because processed
+//! messages are no longer in the dead-letter queue.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -29,7 +29,7 @@ use crate::state::Topic;
 use crate::state::command::CHANGES_MAX;
 use crate::state::command::Command;
 
-/// Messages looked at for one page.
+/// The default number of dead letters to scan for one page.
 const PAGE_DEFAULT: u32 = 100;
 const PAGE_MAX: u32 = 1000;
 
@@ -47,7 +47,8 @@ pub(crate) async fn list(
     .await
 }
 
-/// Counts: where a dead letter was moved away, an offset is left without a message.
+/// Summarizes a dead-letter topic. Redriven and purged messages leave gaps, so the offset range
+/// alone does not always give the count.
 fn status(node: &Node, topic: &state::Topic) -> wire::DeadLetterQueueStatus {
     let mut status = wire::DeadLetterQueueStatus {
         group: topic.record.dead_letters_of.clone(),
@@ -71,7 +72,7 @@ fn status(node: &Node, topic: &state::Topic) -> wire::DeadLetterQueueStatus {
         } else if let Some((first, entry)) =
             state::first_index_entry(store, topic_id, queue_id, min, max)
         {
-            // There may be millions, one at each offset.
+            // The queue has no gaps, so avoid scanning what may be millions of entries.
             note(max - first, entry);
             let last = state::index_entry(store, topic_id, queue_id, max - 1);
             note(0, last.unwrap_or(entry));
@@ -113,7 +114,8 @@ pub(crate) async fn purge(
     page.carry_out(node, topic_id, &messages, &request, command).await
 }
 
-/// Dead-letter topics have one queue, so that one offset says how far an operator has come.
+/// The only queue of a dead-letter topic. With one queue, a single offset serves as the page
+/// cursor.
 const DEAD_LETTER_QUEUE: u32 = 0;
 
 struct DeadLetters {
@@ -121,7 +123,8 @@ struct DeadLetters {
     queue: Queue,
 }
 
-/// `None`: the group exists, and has none.
+/// Returns the dead-letter queue of the requested consumer group, or `None` if the group exists but
+/// has no dead-letter topic.
 fn dead_letters(
     node: &Node,
     request: &wire::DeadLettersRequest,
@@ -129,7 +132,7 @@ fn dead_letters(
     let state = node.state.read();
     let name = names::dead_letter_topic(&request.group);
     match (state.topic(&name), state.group(&request.group)) {
-        // Dead letters outlive the group that gave up on them.
+        // Dead letters outlive their consumer group.
         (Some(topic), _) => {
             let queue = topic.queues.first().copied().unwrap_or_default();
             Ok(Some(DeadLetters { topic_id: topic.record.id, queue }))
@@ -143,11 +146,13 @@ fn nothing() -> wire::DeadLettersResponse {
     wire::DeadLettersResponse::default()
 }
 
-/// Where a dead letter came from: the topic that has this name today, and the queue that a send of
-/// the same message would go to. Without `lite` that of a lite topic is not known, and may not be there.
+/// Returns the (topic ID, queue ID) to redrive a dead letter to: the topic that currently has the
+/// original name, and the queue that a new send would choose. In a dry run `lite` is `None`; the
+/// queue of a lite topic is then unknown and may not exist.
 fn origin(node: &Node, found: &Found, lite: Option<&LiteQueues>) -> Option<(u32, u32)> {
     let state = node.state.read();
-    // A compacted topic may have a newer message with its key, and another broker group the topic.
+    // Skip compacted topics, which may have a newer message for the key, and topics that have moved
+    // to another broker group.
     let stays = |topic: &&Topic| !topic.record.compacted && topic.moved_to == 0;
     let topic = state.topic(&found.origin).filter(stays)?;
     if topic.is_lite() {
@@ -159,10 +164,11 @@ fn origin(node: &Node, found: &Found, lite: Option<&LiteQueues>) -> Option<(u32,
     Some((topic.record.id, produce::queue(&topic.record, found.message_group_hash, priority)))
 }
 
-/// Queue ids of lite topics: by topic id and name.
+/// Queue IDs of lite topics, by parent topic ID and lite topic name.
 type LiteQueues = BTreeMap<u32, BTreeMap<String, u32>>;
 
-/// The queues of the lite topics that dead letters came from, recreated if they are gone.
+/// Returns the queues of the lite topics that the dead letters came from, and recreates missing
+/// ones.
 async fn lite_queues(node: &Node, found: &[Found]) -> Result<LiteQueues, Status> {
     let mut names: BTreeMap<u32, BTreeSet<String>> = BTreeMap::new();
     {
@@ -185,19 +191,19 @@ async fn lite_queues(node: &Node, found: &[Found]) -> Result<LiteQueues, Status>
     Ok(queues)
 }
 
-/// Dead letters that were looked at.
+/// One scanned page of a dead-letter queue.
 struct Page {
     found: Vec<Found>,
     looked_at: u64,
     next_offset: Option<u64>,
 }
 
-/// One that is wanted.
+/// A dead letter that matches the request.
 struct Found {
     offset: u64,
-    /// The topic it was sent to.
+    /// The topic that the message was originally sent to.
     origin: String,
-    /// Of its message group, 0 without one.
+    /// The hash of the message group, or 0 if the message has none.
     message_group_hash: u64,
     priority: u32,
     lite_topic: Option<String>,
@@ -233,7 +239,7 @@ async fn page(
     .await
 }
 
-/// Reads a dead letter; `None` when it is not wanted.
+/// Reads a dead letter. Returns `None` if it is missing or does not match `topic` and `filter`.
 fn wanted(
     node: &Node,
     offset: u64,
@@ -260,7 +266,7 @@ fn wanted(
 }
 
 impl Page {
-    /// Proposes what is to be done with these messages of a topic, unless it is only asked for.
+    /// Proposes `command` for `messages` in batches. A dry run only counts the messages.
     async fn carry_out<T: Clone>(
         &self,
         node: &Node,
@@ -269,7 +275,8 @@ impl Page {
         request: &wire::DeadLettersRequest,
         command: impl Fn(Vec<T>) -> Command,
     ) -> Result<wire::DeadLettersResponse, Status> {
-        // Each leaves its queue, may come into another, and is taken from every group that reads the dead letters.
+        // Each message is removed from its queue, may be added to another, and is removed from
+        // every consumer group that reads the dead-letter topic.
         let changes = 2 + node.state.read().consumptions.of_topic(topic_id).count();
         let mut done_count: u64 = 0;
         for part in messages.chunks((CHANGES_MAX / changes).max(1)) {
@@ -277,7 +284,7 @@ impl Page {
                 true => part.len() as u64,
                 false => match change(node, &command(part.to_vec())).await? {
                     CommandReply::Moved { count } => count,
-                    other => panic!("moving dead letters was answered with {other:?}"),
+                    other => panic!("unexpected reply to a redrive or purge: {other:?}"),
                 },
             };
         }

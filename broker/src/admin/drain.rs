@@ -1,12 +1,14 @@
-//! Emptying a broker group, so that it can be removed.
+//! Drains a broker group so that it can be removed from the cluster.
 //!
-//! Routes tell producers to send to other groups; messages that still arrive here are stored as usual. A topic of type FIFO is
-//! in one group only. It moves to another group when all its messages are consumed. New sends wait for that and are then
-//! forwarded, so messages keep their order and no send fails. Compacted topics stay: new consumers need all their messages.
+//! Routes direct producers to other broker groups; messages that still arrive are stored as usual.
+//! A FIFO topic exists in only one broker group, and moves to another group once all its messages
+//! are consumed. New sends wait for the move and are then forwarded, so order is preserved and no
+//! send fails. Compacted topics do not move, because new consumers need all their messages.
 //!
-//! A move has three steps: this group closes the topic ([`MOVING`]), another group takes it, and this group records which one.
-//! Sends wait until all three are done, even if the leader changes. The next `drain-group` finishes an interrupted move, also
-//! with `--cancel`.
+//! A move has three steps: the source group closes the topic ([`MOVING`]), the target group takes
+//! it over, and the source group records the target. Sends wait until all three are done, even
+//! across a leader change. The next `drain-group` finishes an interrupted move, even with
+//! `--cancel`.
 
 use std::cell::LazyCell;
 use std::cmp::Reverse;
@@ -32,16 +34,18 @@ use crate::state::Topic;
 use crate::state::command::Command;
 use crate::state::definitions::Kind;
 
-/// Topics that one call tries to move.
+/// The maximum number of topics that one request tries to move.
 const MOVED_MAX: usize = 64;
-/// How long the sends of a topic wait for its consumers. Clients wait 3 s for an answer.
+/// The maximum time for which sends to a topic are paused while its consumers catch up. Clients
+/// time out after 3 s.
 const HELD_MAX: Duration = Duration::from_secs(1);
-/// With more messages than this to consume, it is not tried.
+/// The largest backlog, in messages, with which a move is attempted.
 const NEARLY_CONSUMED: u64 = 1000;
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
-/// Delayed messages and transactions that are read to find their topics. If there are more, no topic moves yet.
+/// The maximum number of timers (delayed messages and transactions) to scan for their topics. While
+/// there are more, no new move starts.
 const WAITING_MAX: usize = 100_000;
-/// Of each list in an answer.
+/// The maximum length of each list in a response.
 const LISTED_MAX: usize = 10;
 
 pub(crate) async fn drain(
@@ -57,16 +61,17 @@ pub(crate) async fn drain(
         let others = node.following_broker_groups().await;
         let others = others.map_err(Status::failed_precondition)?.into_iter();
         let others = Vec::from_iter(others.filter(|other| !other.is_draining));
-        // Read only now, because name servers may have taken long to answer.
+        // Read the flag only now, because the name server request may have been slow.
         let is_draining = node.state.read().is_draining;
         if request.has_begun && !is_draining {
-            let text = "somebody has let producers come back (`--cancel`): this broker group is no longer drained";
+            let text = "the drain of this broker group was cancelled with `--cancel`";
             return Err(Status::aborted(text));
         }
         if others.is_empty() {
-            let text = "name servers know no other broker group for its producers: add one, or end the draining of another \
-                        one (`--cancel`)";
-            // If it has begun, there was one: name servers that have just started know it in a moment.
+            let text = "no other broker group is registered to take over the producers; add one, \
+                        or cancel the drain of another group with `--cancel`";
+            // A drain in progress had a target, so the error is transient: name servers that have
+            // just restarted will list the target soon.
             return Err(match is_draining {
                 true => Status::unavailable(text),
                 false => Status::failed_precondition(text),
@@ -77,19 +82,21 @@ pub(crate) async fn drain(
     reading(node, |node| Ok(left(node))).await
 }
 
-/// Topics of type FIFO that are here.
+/// Returns the FIFO topics that belong to this broker group.
 fn fifo_topics(node: &Node) -> Vec<Arc<wire::TopicRecord>> {
     let is_one = |topic: &Topic| topic.is_ordered() && !topic.record.compacted && topic.is_here();
     node.state.in_topics(|topic| is_one(topic).then(|| topic.record.clone()))
 }
 
-/// Whether the move of a topic has begun: no node of this group stores anything in it, and another group may do so.
+/// Returns whether the topic's move has started: this broker group no longer accepts messages for
+/// it, and the target group may already do so.
 fn is_closed(node: &Node, topic_id: u32) -> bool {
     node.state.read().topics.get(&topic_id).is_some_and(|topic| topic.moved_to == MOVING)
 }
 
-/// Topics with delayed messages or pending transactions, which classic producers can send to every topic. These messages will
-/// come into queues of this group, where nobody would read them after the move. `None`: there are too many to read.
+/// Returns the IDs of topics with delayed messages or pending transactions, which remoting
+/// producers can send to any topic. These messages are enqueued in this broker group, so they would
+/// never be consumed after a move. Returns `None` if there are too many timers to scan.
 fn with_waiting(node: &Node) -> Option<HashSet<u32>> {
     let next_due_ms = node.state.read().next_due_ms;
     let (mut topic_ids, mut count) = (HashSet::new(), 0);
@@ -101,9 +108,10 @@ fn with_waiting(node: &Node) -> Option<HashSet<u32>> {
     (count < WAITING_MAX).then_some(topic_ids)
 }
 
-/// Topics that one call moves: those with the fewest messages to consume, so that departed consumers do not block others.
+/// Selects the topics to move in one request. Smaller backlogs go first, so that topics whose
+/// consumers have left do not block the others.
 fn movable(node: &Node, only_closed: bool) -> Vec<Arc<wire::TopicRecord>> {
-    // Read only when a topic needs it.
+    // Scan the timers only if a topic needs the result.
     let waiting = LazyCell::new(|| with_waiting(node));
     let with_count = fifo_topics(node).into_iter().filter_map(|topic| {
         let count = match is_closed(node, topic.id) {
@@ -127,9 +135,9 @@ async fn move_topics(
 ) -> Result<(), Status> {
     let begin = |topic: &Arc<wire::TopicRecord>| node.neighbours.begin_to_move(topic.id);
     let moving = Vec::from_iter(topics.iter().map(begin));
-    // Sends that did not wait come before it.
+    // This command is also a barrier: sends that started before the pause are ordered before it.
     change(node, &Command::Drain(wire::Drain { draining, ..Default::default() })).await?;
-    // They may have brought a delayed message.
+    // Select the topics again, because an earlier send may have added a delayed message.
     let still = reading(node, move |node| Ok(movable(node, !draining))).await?;
     let still: HashSet<u32> = still.iter().map(|topic| topic.id).collect();
     let moving = topics.iter().zip(moving).filter(|(topic, _)| still.contains(&topic.id));
@@ -137,7 +145,7 @@ async fn move_topics(
     join_all(moved).await.into_iter().collect()
 }
 
-/// Moves a topic, unless its consumers take too long.
+/// Moves a topic, unless its consumers do not catch up within [`HELD_MAX`].
 async fn move_topic(
     node: &Node,
     topic: &wire::TopicRecord,
@@ -154,7 +162,7 @@ async fn move_topic(
         }
         note(node, topic.id, MOVING).await?;
         if !is_closed(node, topic.id) {
-            // Something was to be consumed again.
+            // The close had no effect, because the topic has unconsumed messages again.
             return Ok(());
         }
     }
@@ -170,16 +178,17 @@ async fn move_topic(
     note(node, topic.id, other.group_id).await
 }
 
-/// Notes which group stores a topic.
+/// Records which broker group stores the topic.
 async fn note(node: &Node, topic_id: u32, to_broker_group_id: u64) -> Result<(), Status> {
-    // Somebody may have let producers come back meanwhile.
+    // Preserve the current flag: the drain may have been cancelled concurrently.
     let draining = node.state.read().is_draining;
     let drain = Command::Drain(wire::Drain { draining, topic_id, to_broker_group_id });
     change(node, &drain).await.map(drop)
 }
 
-/// The group that takes a topic. An earlier leader may have told one already: name servers know that after a moment, and until
-/// then the choice is the same.
+/// Chooses the target broker group for a topic. A previous leader may already have handed the topic
+/// over. Name servers report that shortly afterwards; until then, rendezvous hashing picks the same
+/// group.
 async fn taker(
     node: &Node,
     topic: &str,
@@ -191,8 +200,9 @@ async fn taker(
     Ok(having.into_iter().next().or_else(|| others.iter().max_by_key(rank).cloned()))
 }
 
-/// Counts the messages in those queues and lite topics of a topic that a consumer group has not begun to read. Without a
-/// group, it counts all messages. It releases the state lock between steps, because there may be millions of lite topics.
+/// Counts the messages in all queues and lite topics of a topic that the consumer group has not
+/// started to read. Without a group, counts all messages. Releases the state lock between steps,
+/// because there may be millions of lite topics.
 fn unread_count(node: &Node, topic_id: u32, group_id: Option<u32>) -> u64 {
     let (mut count, mut from) = (0, 0);
     loop {
@@ -211,8 +221,8 @@ fn unread_count(node: &Node, topic_id: u32, group_id: Option<u32>) -> u64 {
     }
 }
 
-/// When the next delayed message or transaction check is due; 0 without one. Those of deleted topics do not hold up a drain,
-/// unless there are too many to read.
+/// Returns the due time of the next delayed message or transaction check, or 0 if there is none.
+/// Timers of deleted topics do not delay a drain, unless there are too many to scan.
 fn first_due_ms(node: &Node) -> u64 {
     let from_ms = node.state.read().next_due_ms;
     let (mut due_ms, mut count) = (0, 0);
@@ -228,14 +238,16 @@ fn first_due_ms(node: &Node) -> u64 {
     due_ms
 }
 
-/// What is still to be consumed, delivered or looked at.
+/// Reports the work that remains before the broker group is drained.
 fn left(node: &Node) -> wire::DrainBrokerGroupResponse {
-    // Read first: a message whose timer fires meanwhile is then counted in its queue.
+    // Read the timers first, so that a message whose timer fires concurrently is counted in its
+    // queue.
     let next_due_ms = first_due_ms(node);
     let ids = node.state.consumed();
     let consumed: HashSet<u32> = ids.iter().map(|ids| ids.1).collect();
     let lags = ids.into_iter().filter_map(|ids| {
-        // Counted before the lag: a queue that the group begins meanwhile then counts twice instead of not at all.
+        // Count unread queues before the lag. A queue that the group starts to read concurrently is
+        // then counted twice instead of being missed.
         let unread = unread_count(node, ids.1, Some(ids.0));
         let lag = Lag::of(node, ids)?;
         let count = unread + lag.ready + lag.inflight;
@@ -318,7 +330,7 @@ mod tests {
             ..Default::default()
         };
         move_topics(&node, &movable(&node, false), &[silent], true).await.unwrap_err();
-        // The other group may have taken the topic, and its answer got lost.
+        // The target group may have taken over the topic even though its response was lost.
         let reply = node.proposer.propose(&send(1)).await.unwrap();
         assert_eq!(reply, CommandReply::Rejected(Rejection::TopicMoved));
         assert_eq!(
@@ -335,7 +347,7 @@ mod tests {
             ..Default::default()
         };
         taking.serve_peers(peers, 100, for_peers(&taker)).unwrap();
-        // Also when producers come back.
+        // The move completes even if the drain is cancelled.
         let topics = movable(&node, true);
         move_topics(&node, &topics, std::slice::from_ref(&other), false).await.unwrap();
         assert_eq!(node.state.read().topic("t").unwrap().moved_to, other.group_id);
@@ -360,7 +372,7 @@ mod tests {
         assert_eq!(ask().await, tonic::Code::FailedPrecondition);
         let begin = wire::Drain { draining: true, ..Default::default() };
         change(&node, &Command::Drain(begin)).await.unwrap();
-        // Then `raftmq cluster drain-group` asks again.
+        // `raftmq cluster drain-group` retries on this code.
         assert_eq!(ask().await, tonic::Code::Unavailable);
         raft.shutdown().await;
     }
@@ -385,7 +397,7 @@ mod tests {
         let release = Release::At(clock::now_ms() + 3_600_000);
         let messages = vec![NewMessage { release, ..NewMessage::default() }];
         change(&node, &Command::Send(Send { topic_id: 1, messages })).await.unwrap();
-        // It came after the topic was chosen.
+        // The delayed message arrived after the topic was selected.
         move_topics(&node, &topics, &[], true).await.unwrap();
         assert!(!is_closed(&node, 1));
         assert!(movable(&node, false).is_empty());
@@ -439,7 +451,7 @@ mod tests {
             ..Default::default()
         };
         change(&node, &Command::SubscribeLite(subscribe)).await.unwrap();
-        assert_eq!(left(&node).unconsumed_count, 2, "nobody has subscribed to b");
+        assert_eq!(left(&node).unconsumed_count, 2, "lite topic b has no subscriber");
         assert_eq!(node.state.read().unconsumed_count(1), 2);
         raft.shutdown().await;
     }

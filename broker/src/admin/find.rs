@@ -1,7 +1,8 @@
-//! Finding messages by id, key or time.
+//! Queries messages by message ID, key or store time.
 //!
-//! An id or key is found for as long as the hour in which its message was stored is kept. A redriven
-//! message and a dead letter are found with the message they came from, as its copies.
+//! Message IDs and keys are indexed by hour, and can be found for as long as the hour in which the
+//! message was stored is retained. Dead letters and redriven messages are reported as copies of the
+//! original message.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -35,7 +36,7 @@ use crate::state::finding;
 use crate::state::finding::Remembered;
 
 const COUNT_MAX: u32 = 100;
-/// Messages with one key that are looked at in one hour.
+/// The maximum number of messages to scan for one key in each hour of the key index.
 const KEYED_MAX: usize = 10_000;
 
 pub(crate) async fn find(
@@ -47,7 +48,7 @@ pub(crate) async fn find(
         let topic = state.topic(&request.topic).ok_or_else(|| no_topic(&request.topic))?;
         let by_name = topic.is_lite() && request.lite_topic.is_empty();
         let queues = match by_name && !matches!(request.by, Some(By::Stored(_))) {
-            // An id or a key is found in whichever it is.
+            // A query by ID or key searches all lite topics.
             true => Vec::new(),
             false => lite::queues(topic, &request.lite_topic, request.queue_id)?,
         };
@@ -61,11 +62,11 @@ pub(crate) async fn find(
 struct Search<'a> {
     node: &'a Node,
     topic: &'a wire::TopicRecord,
-    /// Those that are meant; none: any.
+    /// The queues to search. Empty means all queues.
     queues: &'a [(u32, Queue)],
     count: usize,
     queue_id: Option<u32>,
-    /// Of the messages that were read.
+    /// The total size of the messages read so far.
     bytes: Cell<usize>,
 }
 
@@ -86,7 +87,7 @@ impl<'a> Search<'a> {
             Some(By::MessageId(id)) => (self.by_id(id)?, false),
             Some(By::Key(key)) => self.by_key(key)?,
             Some(By::Stored(range)) => (self.by_time(range)?, false),
-            None => return Err(Status::invalid_argument("an id, a key or a time is needed")),
+            None => return Err(Status::invalid_argument("specify a message ID, key or time range")),
         };
         Ok(wire::FindMessagesResponse { messages, cut })
     }
@@ -122,7 +123,7 @@ impl<'a> Search<'a> {
                     found.unwrap_or_else(|| gone(queue_id, offset, remembered.time_ms))
                 }
                 None if self.queue_id.is_some() => continue,
-                // The newer one tells where it came to.
+                // A newer index entry has already provided the message's queue position.
                 None if !found.is_empty() => continue,
                 None => self.in_no_queue(id, &remembered)?,
             };
@@ -131,7 +132,8 @@ impl<'a> Search<'a> {
         Ok(found)
     }
 
-    /// A message that waited when its id was written down.
+    /// Describes a message that was not in a queue when its ID was indexed: a delayed message or a
+    /// half message.
     fn in_no_queue(
         &self,
         message_id: &[u8],
@@ -156,7 +158,7 @@ impl<'a> Search<'a> {
             found.checks = half.checks;
             found.next_ms = half.timer.map_or(0, |timer| timer.due_ms);
             let timer = half.timer.and_then(|timer| state::timer(store, &timer));
-            // None: decided meanwhile.
+            // The timer is missing if the transaction has just ended.
             if let Some((_, entry)) = timer {
                 self.add_waiting(&mut found, &entry)?;
             }
@@ -172,8 +174,8 @@ impl<'a> Search<'a> {
         Ok(found)
     }
 
-    /// What a compacted topic has of a key. Reads the tables with the state locked: a newer message would take its place
-    /// in between.
+    /// Returns the latest message for `key` in a compacted topic. Holds the state lock so that a
+    /// newer message cannot replace it between the two reads of the state store.
     fn newest(&self, key: &str) -> Option<(u32, u64, IndexEntry)> {
         let _state = self.node.state.read();
         let (queue_id, offset) = finding::newest(self.node.raft.store(), self.id(), key)?;
@@ -207,7 +209,7 @@ impl<'a> Search<'a> {
                 }
                 match self.in_queue(queue_id, offset, &entry) {
                     Ok(Some(message)) if has_key(&message, key) => found.push(message),
-                    // Another key with the same hash, or it is gone.
+                    // The key hash collides with another key, or the message was deleted.
                     Ok(_) => (),
                     Err(status) => {
                         failed = Some(status);
@@ -234,7 +236,7 @@ impl<'a> Search<'a> {
         };
         let mut rest: BTreeMap<u32, Queue> = self.queues.iter().map(from).collect();
         let (mut found, mut lost) = (Vec::new(), 0);
-        // Those that are lost do not hide the ones after them.
+        // Keep scanning past lost messages until enough messages are found.
         loop {
             let entries = self.oldest(&rest, range.to_ms);
             if entries.is_empty() {
@@ -256,7 +258,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// The oldest [`COUNT_MAX`] index entries of these queues, of messages that were stored before `to_ms`.
+    /// Returns the oldest [`COUNT_MAX`] index entries of `queues` that were stored before `to_ms`.
+    /// A `to_ms` of 0 means no limit.
     fn oldest(&self, queues: &BTreeMap<u32, Queue>, to_ms: u64) -> Vec<(u32, u64, IndexEntry)> {
         let (store, count) = (self.node.raft.store(), COUNT_MAX as usize);
         let mut entries = Vec::new();
@@ -278,7 +281,7 @@ impl<'a> Search<'a> {
         entries
     }
 
-    /// `None`: it is gone.
+    /// Describes a message in a queue. Returns `None` if the message was deleted or lost.
     fn in_queue(
         &self,
         queue_id: u32,
@@ -301,7 +304,7 @@ impl<'a> Search<'a> {
         }))
     }
 
-    /// Adds a message that is in no queue yet, unless it is gone.
+    /// Attaches a delayed or half message to `found`, unless the message was deleted or lost.
     fn add_waiting(
         &self,
         found: &mut wire::FoundMessage,
@@ -330,8 +333,9 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// How far each group that consumes from this topic is with a message. Reads the tables with the state locked,
-    /// group by group: a message that is handed out in between would be found neither in the tables nor in memory.
+    /// Returns the delivery state of a message in each consumer group of the topic. Holds the state
+    /// lock while it reads the store for a group; otherwise a message delivered concurrently would
+    /// be found neither in the store nor in memory.
     fn groups(&self, queue_id: u32, offset: u64, message_group_hash: u64) -> Vec<wire::GroupState> {
         let (state, store) = (&self.node.state, self.node.raft.store());
         let consumed = Vec::from_iter(state.read().consumptions.ids_of_topic(self.id()));
@@ -377,8 +381,8 @@ fn has_key(found: &wire::FoundMessage, key: &str) -> bool {
     properties.is_some_and(|properties| properties.keys.iter().any(|its| its == key))
 }
 
-/// The other index entries of the record behind one: as a dead letter, or redriven. A message that
-/// came into its queue when it was sent is not found as the copy of another.
+/// Returns the other index entries that point to the same record as `entry`, such as dead letters
+/// and redriven messages. Only requeued entries are found, not an entry created by the send itself.
 pub(super) fn copies(node: &Node, at: (u32, u32, u64), entry: &IndexEntry) -> Vec<QueuePosition> {
     let store = node.raft.store();
     let positions = finding::moved_of(store, entry.log_index).into_iter();

@@ -1,4 +1,4 @@
-//! Consumer groups, and how far they are.
+//! Manages consumer groups and reports their progress.
 
 use raftmq_proto::limits::LITE_TOPICS_MAX;
 use raftmq_proto::names;
@@ -19,12 +19,12 @@ use crate::state::Progress;
 use crate::state::Queue;
 use crate::state::command::Command;
 
-/// Attempts of a group that does not say how many.
+/// The default maximum number of delivery attempts.
 pub(crate) const ATTEMPTS_DEFAULT: u32 = 17;
 const ATTEMPTS_MAX: u32 = 1000;
-/// Delays of a backoff that names each.
+/// The maximum number of delays in a custom backoff list.
 const DELAYS_MAX: usize = 64;
-/// Longest time between two attempts: what an invisible duration may be.
+/// The maximum delay between two attempts, which equals the maximum invisible duration.
 const DELAY_MAX_MS: u64 = 12 * 3_600_000;
 
 pub(crate) async fn create(
@@ -48,7 +48,7 @@ pub(crate) async fn create(
     });
     match define(node, &command).await? {
         CommandReply::Group(group) => Ok(to_wire(&group)),
-        other => panic!("creating a group was answered with {other:?}"),
+        other => panic!("unexpected reply to CreateGroup: {other:?}"),
     }
 }
 
@@ -69,7 +69,7 @@ pub(crate) async fn update(
     if let Some(attempts) = max_attempts {
         limit("max_attempts", attempts, ATTEMPTS_DEFAULT, ATTEMPTS_MAX)?;
     }
-    // An empty one stands for the default.
+    // An empty backoff selects the default.
     check_backoff(backoff.as_ref().filter(|it| **it != wire::Backoff::default()))?;
     let update = wire::UpdateGroup {
         name,
@@ -80,7 +80,7 @@ pub(crate) async fn update(
     };
     match define(node, &Command::UpdateGroup(update)).await? {
         CommandReply::Group(group) => Ok(to_wire(&group)),
-        other => panic!("updating a group was answered with {other:?}"),
+        other => panic!("unexpected reply to UpdateGroup: {other:?}"),
     }
 }
 
@@ -93,7 +93,7 @@ fn check_start(start: Option<&wire::Start>) -> Result<(), Status> {
     match (Kind::try_from(start.kind), start.timestamp_ms) {
         (Ok(Kind::Timestamp), 1..) | (Ok(Kind::First | Kind::Last), 0) => Ok(()),
         _ => Err(Status::invalid_argument(
-            "a group starts at the first message, at the last, or at a time after 1970",
+            "invalid start position: expected first, last or a positive Unix timestamp",
         )),
     }
 }
@@ -104,25 +104,26 @@ fn check_backoff(backoff: Option<&wire::Backoff>) -> Result<(), Status> {
     let refuse = |text: String| Err(Status::invalid_argument(text));
     let longest_ms = delays_ms.iter().copied().max().unwrap_or(0).max(*max_ms);
     if longest_ms > DELAY_MAX_MS {
-        return refuse(format!("a backoff of {longest_ms} ms is longer than {DELAY_MAX_MS} ms"));
+        return refuse(format!("backoff of {longest_ms} ms exceeds the maximum {DELAY_MAX_MS} ms"));
     }
     if delays_ms.is_empty() {
-        // Not the other way round: the comparison fails for NaN.
+        // Test for validity rather than invalidity, so that NaN is rejected.
         let grows = *multiplier >= 1.0 && multiplier.is_finite();
         return match (1..=*max_ms).contains(initial_ms) && grows {
             true => Ok(()),
             false => refuse(format!(
-                "an exponential backoff begins with 1 ms or more, its maximum is no less, and its \
-                 multiplier is 1 or more: not {initial_ms} ms, {max_ms} ms and {multiplier}"
+                "invalid exponential backoff (initial {initial_ms} ms, maximum {max_ms} ms, \
+                 multiplier {multiplier}): expected 1 ms <= initial <= maximum and a finite \
+                 multiplier >= 1"
             )),
         };
     }
     if delays_ms.len() > DELAYS_MAX {
-        return refuse(format!("{} delays are more than {DELAYS_MAX}", delays_ms.len()));
+        return refuse(format!("{} backoff delays exceed the maximum {DELAYS_MAX}", delays_ms.len()));
     }
     match (initial_ms, max_ms, *multiplier == 0.0) {
         (0, 0, true) => Ok(()),
-        _ => refuse("a backoff is a list of delays or exponential, not both".to_owned()),
+        _ => refuse("a backoff must be either a list of delays or exponential".to_owned()),
     }
 }
 
@@ -196,7 +197,8 @@ pub(crate) async fn describe(
     Ok(wire::DescribeGroupResponse { group, progress, clients, refused, filters, expired })
 }
 
-/// How far a group is in the queues of a topic, by topic id. All lite topics together: there may be millions.
+/// Returns a consumer group's progress in each queue of a topic, paired with the topic ID. Lite
+/// topics are summed into one item, because there may be millions.
 fn progress(node: &Node, ids: (u32, u32)) -> Vec<(u32, wire::QueueProgress)> {
     let (mut queues, mut lite, mut from) = (Vec::new(), wire::QueueProgress::default(), 0);
     loop {
@@ -249,8 +251,8 @@ fn add_lite(all: &mut wire::QueueProgress, one: &wire::QueueProgress) {
     all.held_count += one.held_count;
 }
 
-/// Fills in how old the oldest message is that is not consumed: one look into the tables for each
-/// queue, by topic id. Not for lite topics. Also returns whether one of these messages lies in the object store.
+/// Fills in the age of the oldest unconsumed message of each queue, with one state store lookup per
+/// queue. Skips lite topics. Also returns whether any of these messages is in the object store.
 fn with_lag(
     node: &Node,
     now_ms: u64,

@@ -1,7 +1,7 @@
-//! The history of one message, read from the commit log.
+//! Reconstructs the history of one message from the commit log.
 //!
-//! The log is the only record of it: nothing is written for it while messages flow. So it costs
-//! reading the log from where the message came into its queue to the end, within limits.
+//! The broker writes no separate trace while messages flow. A query therefore scans the log from
+//! the entry that enqueued the message to the last applied entry, subject to size and time limits.
 
 use std::time::Duration;
 use std::time::Instant;
@@ -27,15 +27,16 @@ use crate::state::command::Command;
 use crate::state::command::Release;
 use crate::state::command::SEND;
 
-/// What is read of the log for one history, at the most.
+/// The maximum number of log entries to scan for one history.
 const ENTRIES_MAX: u64 = 2_000_000;
+/// The maximum number of log bytes to scan for one history.
 const BYTES_MAX: u64 = 2 << 30;
-/// The operator's call ends two seconds later.
+/// The maximum duration of a scan. The admin request times out two seconds later.
 const READ_FOR: Duration = Duration::from_secs(8);
-/// Read at once.
+/// The number of bytes to read from the log at a time.
 const CHUNK_BYTES: usize = 4 << 20;
 
-/// Histories that are read at once: each keeps a processor and the disk busy.
+/// Limits concurrent scans, because each keeps a CPU core and the disk busy.
 static READERS: Semaphore = Semaphore::const_new(2);
 
 pub(crate) async fn history(
@@ -49,11 +50,11 @@ pub(crate) async fn history(
     };
     let names = Names::of(&node.state);
     let Ok(permit) = READERS.try_acquire() else {
-        let text = "this node is reading the histories of other messages: try again soon";
+        let text = "too many concurrent message history queries on this node; retry later";
         return Err(Status::resource_exhausted(text));
     };
     let read = move |node: &Node| {
-        // Until it has read, even if the operator has gone.
+        // Hold the permit until the scan ends, even if the request is cancelled.
         let _permit = permit;
         read(node, topic_id, names, &request)
     };
@@ -70,7 +71,7 @@ fn read(
     let entry =
         state::index_entry(node.raft.store(), topic_id, queue_id, offset).ok_or_else(|| {
             let topic = &request.topic;
-            Status::not_found(format!("queue {queue_id} of {topic} has no message at {offset}"))
+            Status::not_found(format!("no message at offset {offset} in queue {queue_id} of {topic}"))
         })?;
     let position = QueuePosition { topic_id, queue_id, offset, entry };
     let message_id = node.read(&entry).map_err(|error| failed(&error))?.into_message().message_id;
@@ -89,14 +90,14 @@ fn read(
     scan(node, from, history)
 }
 
-/// How a message was sent.
+/// The original send of a message.
 struct Sent {
     event: wire::HistoryEvent,
-    /// Where it came into a queue with that, if it is there still.
+    /// The queue position that the send created, if it created one and it still exists.
     position: Option<QueuePosition>,
 }
 
-/// Finds the send behind an index entry; its record may have been carried since.
+/// Finds the send command that stored a message, following relocations of its record backwards.
 fn sent(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sent, Status> {
     let mut at = (position.entry.log_index, position.entry.offset);
     let event = |kind: Kind| wire::HistoryEvent { kind: kind.into(), ..Default::default() };
@@ -139,14 +140,14 @@ fn sent(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sent, St
             }
         }
         let Some(timer) = carried_from.filter(|timer| timer.log_index < at.0) else {
-            return Err(Status::internal(format!("entry {} holds no such message", at.0)));
+            return Err(Status::internal(format!("message not found in log entry {}", at.0)));
         };
         at = (timer.log_index, timer.offset);
     }
 }
 
-/// Where a message lies that came into its queue when it was sent: this is its position, or the one of
-/// which this is a copy.
+/// Returns the queue position that the send created: `known` itself, or the original position if
+/// `known` was requeued.
 fn first_position(
     node: &Node,
     topic_id: u32,
@@ -176,7 +177,8 @@ fn first_position(
     })
 }
 
-/// Time and commands of an entry; `None`: the log no longer holds it.
+/// Returns the timestamp and the commands of a log entry, or `None` if the entry is no longer in
+/// the log.
 fn commands_at(node: &Node, log_index: u64) -> Result<Option<(u64, Vec<Command>)>, Status> {
     let frames = match node.raft.read_entries(log_index..log_index + 1, 1) {
         Ok(frames) => frames,
@@ -187,7 +189,8 @@ fn commands_at(node: &Node, log_index: u64) -> Result<Option<(u64, Vec<Command>)
     decoded.transpose().map_err(|error| failed(&error))
 }
 
-/// Reads the log from `from` to what is applied.
+/// Feeds the log entries from `from` to the last applied entry into `history`. Marks the response
+/// as truncated if the scan stops early.
 fn scan(
     node: &Node,
     from: u64,
@@ -208,7 +211,7 @@ fn scan(
         let frames =
             node.raft.read_entries(next..end, CHUNK_BYTES).map_err(|error| failed(&error))?;
         if frames.is_empty() {
-            // A snapshot was installed meanwhile, or retention has passed by.
+            // A snapshot installation or retention has removed the entries during the scan.
             answer.cut = true;
             break;
         }
@@ -242,7 +245,7 @@ mod tests {
     use crate::broker::hold_up_blocking_thread;
     use crate::broker::with_one_blocking_thread;
 
-    /// Otherwise an operator who gives up and tries again has more and more of them read at once.
+    /// Otherwise cancelling and retrying a request would start ever more concurrent scans.
     #[test]
     fn a_history_counts_until_it_is_read_although_nobody_waits_for_it() {
         with_one_blocking_thread(async {

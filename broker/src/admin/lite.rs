@@ -1,4 +1,4 @@
-//! Lite topics, a page at a time.
+//! Lists lite topics page by page, and resolves the queues that an admin request refers to.
 
 use raftmq_proto::names::quoted;
 use raftmq_proto::raftmq as wire;
@@ -14,7 +14,7 @@ use crate::state::Topic;
 
 const PAGE_DEFAULT: u32 = 100;
 const PAGE_MAX: u32 = 1000;
-/// Subscribers that are named of one group and lite topic.
+/// The maximum number of subscribers listed for each consumer group and lite topic.
 const CLIENTS_MAX: usize = 10;
 
 pub(crate) async fn list(
@@ -27,7 +27,7 @@ pub(crate) async fn list(
         let state = node.state.read();
         let topic = state.topic(&request.topic).ok_or_else(|| no_topic(&request.topic))?;
         if !topic.is_lite() {
-            let text = format!("topic {} does not have the type LITE", request.topic);
+            let text = format!("topic {} is not of type LITE", request.topic);
             return Err(Status::failed_precondition(text));
         }
         let mut found = topic.lite.named_from(&next_name);
@@ -42,7 +42,8 @@ pub(crate) async fn list(
     }
 }
 
-/// The queues that an operator means: of a topic of lite topics that of one, of another one all, or only `queue_id`.
+/// Returns the queues that a request selects: the queue of `lite_topic` for a LITE topic, and all
+/// queues otherwise. `queue_id` narrows the result to one queue.
 pub(super) fn queues(
     topic: &Topic,
     lite_topic: &str,
@@ -52,16 +53,17 @@ pub(super) fn queues(
     let mut queues: Vec<(u32, Queue)> = match (topic.is_lite(), lite_topic) {
         (false, "") => Ok((0..).zip(topic.queues.iter().copied()).collect()),
         (false, _) => {
-            Err(Status::failed_precondition(format!("topic {name} does not have the type LITE")))
+            Err(Status::failed_precondition(format!("topic {name} is not of type LITE")))
         }
         (true, "") => Err(Status::invalid_argument(format!(
-            "topic {name} has the type LITE: name a lite topic with --lite-topic NAME"
+            "topic {name} is of type LITE; specify a lite topic with --lite-topic NAME"
         ))),
         (true, lite_topic) => {
             let found = topic.lite.id(lite_topic).and_then(|id| Some((id, *topic.queue(id)?)));
             found.map(|queue| vec![queue]).ok_or_else(|| {
                 Status::not_found(format!(
-                    "topic {name} has no lite topic {lite_topic}; look with: raftmq lite list {}",
+                    "topic {name} has no lite topic {lite_topic}; list its lite topics with: \
+                     raftmq lite list {}",
                     quoted(name)
                 ))
             })
@@ -71,7 +73,7 @@ pub(super) fn queues(
         queues.retain(|(found, _)| *found == queue_id);
         if queues.is_empty() {
             let last = topic.queues.len().saturating_sub(1);
-            let text = format!("topic {name} has no queue {queue_id}, only 0 to {last}");
+            let text = format!("topic {name} has no queue {queue_id}; its queues are 0 to {last}");
             return Err(Status::not_found(text));
         }
     }

@@ -1,4 +1,4 @@
-//! Lists log entries of which no copy exists, and accepts their loss.
+//! Lists log entries that no replica has, and lets an admin accept their loss.
 
 use raftmq_proto::raftmq as wire;
 use tonic::Status;
@@ -9,9 +9,9 @@ use crate::state;
 use crate::state::CommandReply;
 use crate::state::command::Command;
 
-/// The most records in a response.
+/// The maximum number of loss records in a response.
 const RECORDS_MAX: usize = 10_000;
-/// The most messages that one command removes. Nothing else is applied meanwhile.
+/// The maximum number of messages that one command removes. Bounds how long it blocks the applier.
 const REMOVED_MAX: u32 = 5_000;
 
 pub(crate) async fn list(
@@ -39,7 +39,8 @@ pub(crate) async fn accept(
         |range: &wire::IndexRange| unavailable.contains(&(range.first_index..range.next_index));
     if let Some(range) = request.ranges.iter().find(|range| !is_unavailable(range)) {
         return Err(Status::failed_precondition(format!(
-            "the log entries from {} until before {} are not listed as unavailable, so a copy may exist: run `raftmq cluster losses` again",
+            "log entries from {} up to but excluding {} are not listed as unavailable, so a copy \
+             may exist; run `raftmq cluster losses` again",
             range.first_index, range.next_index
         )));
     }
@@ -48,7 +49,7 @@ pub(crate) async fn accept(
         .map(|it| wire::IndexRange { first_index: it.start, next_index: it.end });
     let ranges = Vec::from_iter(ranges.filter(|range| request.ranges.contains(range)));
     if !ranges.is_empty() {
-        tracing::warn!(?ranges, "an operator accepts the loss of log entries");
+        tracing::warn!(?ranges, "an admin accepted the loss of log entries");
         let command = Command::AcceptLoss(wire::AcceptLoss { ranges, limit: REMOVED_MAX });
         while matches!(change(node, &command).await?, CommandReply::Moved { .. }) {}
     }

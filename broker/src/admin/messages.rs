@@ -1,4 +1,4 @@
-//! Looking at messages without consuming them.
+//! Reads messages from queues without consuming them.
 
 use std::collections::VecDeque;
 
@@ -62,7 +62,7 @@ fn read(
                 let placed = Placed::new(message, queue_id, offset, &entry);
                 messages.push(Shown::InQueue { placed, topic: &request.topic }.into());
             }
-            // Those that are lost do not hide the ones after them.
+            // Keep scanning past lost messages until enough messages are found.
             if next.is_none() || left == 0 {
                 break;
             }
@@ -71,7 +71,7 @@ fn read(
     Ok(wire::PeekMessagesResponse { messages })
 }
 
-/// Which index entries of a range are wanted.
+/// Selects the first or the last index entries of an offset range.
 #[derive(Clone, Copy)]
 enum Keep {
     First(usize),
@@ -101,8 +101,8 @@ fn kept(
     entries
 }
 
-/// The last `count` index entries of a queue, of which some offsets may hold none: looks ever
-/// farther back. `last_from` gives the last ones after an offset.
+/// Returns the last `count` index entries of a queue. Offsets may have gaps, so the search window
+/// grows backwards until it has enough. `last_from` returns the last entries from an offset on.
 fn last<T>(
     count: usize,
     (min, max): (u64, u64),

@@ -1,6 +1,12 @@
-//! What the calls of operators do, in one file for each subject; and what these files share.
+//! Handlers for admin requests, with one module for each kind of resource.
 //!
-//! Not here: who may make a call and which node carries it out (`service::operator`), and deciding what `apply` does.
+//! A handler takes the [`Node`] and a protobuf request, and returns a protobuf response or a gRPC
+//! [`Status`]. Most writes validate the request, propose commands on the leader and wait for them
+//! to be applied. Reads use the state of the local node. Long reads run on the blocking thread pool
+//! through [`reading`], and release the state lock between steps.
+//!
+//! `service::operator` authorizes each request and routes it to the right node before it calls a
+//! handler. `state::apply` defines the effect of each command.
 
 pub(crate) mod backups;
 pub(crate) mod cluster;
@@ -33,18 +39,18 @@ use crate::state::IndexEntry;
 use crate::state::Rejection;
 use crate::state::command::Command;
 
-/// Bytes of the messages in one answer.
+/// The maximum total size of the messages in one response.
 const MESSAGE_BYTES_MAX: usize = 60 << 20;
-/// Most lost messages that one answer skips: for each, the node may look at the disk.
+/// The maximum number of lost messages that one request skips. Each may cost a disk access.
 const LOST_MAX: usize = 100_000;
 
-/// A message in an answer. Operators get it as clients do: `grpc::admin` encodes it.
+/// A message in an admin response. `grpc::admin` encodes it in the format that clients receive.
 pub(crate) enum Shown<'a> {
     InQueue { placed: Placed, topic: &'a str },
     Waiting { message: Record, topic: &'a str, stored_ms: u64 },
 }
 
-/// Carries out `command` at this node, which leads.
+/// Proposes `command` on this node, which must be the leader, and waits for it to be applied.
 async fn change(node: &Node, command: &Command) -> Result<CommandReply, Status> {
     match node.proposer.propose(command).await.map_err(no_outcome)? {
         CommandReply::Rejected(rejection) => Err(rejected(rejection)),
@@ -52,8 +58,8 @@ async fn change(node: &Node, command: &Command) -> Result<CommandReply, Status> 
     }
 }
 
-/// The same for one that creates, changes or deletes a topic, consumer group or user: it says that this happens now, and
-/// draws the id for what it may create.
+/// Proposes a command that creates, updates or deletes a topic, consumer group or user. The change
+/// is versioned with the current time, and with a new ID for the resource that it may create.
 async fn define(node: &Node, command: &Command) -> Result<CommandReply, Status> {
     let times = wire::Times { id: new_id(), ..Default::default() };
     change(node, &Command::At(Box::new(command.clone()), times)).await
@@ -64,7 +70,7 @@ fn no_outcome(error: ProposeError) -> Status {
     match error {
         ProposeError::NotLeader | ProposeError::Stopped(_) => Status::unavailable(text),
         ProposeError::Unknown => {
-            Status::unknown("leadership was lost on the way: look whether the change was made")
+            Status::unknown("leadership was lost during the request; check whether it took effect")
         }
         ProposeError::TooLarge { .. } => Status::invalid_argument(text),
         ProposeError::NotYet { .. } => Status::failed_precondition(text),
@@ -92,7 +98,7 @@ fn rejected(rejection: Rejection) -> Status {
     }
 }
 
-/// Runs `work`, which reads tables or the log, where it blocks no other task.
+/// Runs `work`, which may read the state store or the log, on the blocking thread pool.
 pub(crate) async fn reading<T: Send + 'static>(
     node: &Node,
     work: impl FnOnce(&Node) -> Result<T, Status> + Send + 'static,
@@ -101,8 +107,8 @@ pub(crate) async fn reading<T: Send + 'static>(
     read.unwrap_or_else(|| Err(Status::internal("this node is shutting down")))
 }
 
-/// Reads a message. `None`: retention has just deleted it, or its part of the log is lost for good. Neither may keep an
-/// operator from the other messages.
+/// Reads a message. Returns `None` if retention has just deleted it or if its log entry is
+/// permanently lost, so that one missing message does not fail the whole request.
 fn read_if_there(node: &Node, entry: &IndexEntry) -> Result<Option<Record>, Status> {
     match node.read(entry) {
         Ok(message) => Ok(Some(message)),
@@ -111,35 +117,36 @@ fn read_if_there(node: &Node, entry: &IndexEntry) -> Result<Option<Record>, Stat
     }
 }
 
-/// Refuses to read more messages than an answer can hold, `bytes` with the next one.
+/// Returns an error if `bytes`, which includes the next message, exceeds the response size limit.
 fn check_answer(bytes: usize) -> Result<(), Status> {
     if bytes <= MESSAGE_BYTES_MAX {
         return Ok(());
     }
-    let text = format!("the messages have more than {MESSAGE_BYTES_MAX} bytes: ask for fewer");
+    let text = format!("response exceeds {MESSAGE_BYTES_MAX} bytes; request fewer messages");
     Err(Status::resource_exhausted(text))
 }
 
-/// Refuses to skip more lost messages than [`LOST_MAX`].
+/// Returns an error if the request has skipped more than [`LOST_MAX`] lost messages.
 fn check_lost(lost: usize) -> Result<(), Status> {
     if lost <= LOST_MAX {
         return Ok(());
     }
-    let text = format!("more than {LOST_MAX} messages there are lost: begin later");
+    let text = format!("more than {LOST_MAX} messages in this range are lost; start later");
     Err(Status::data_loss(text))
 }
 
-/// The time in the log, if something were written to it now.
+/// Returns the timestamp that a log entry would get if it were proposed now.
 fn leaders_time(node: &Node) -> u64 {
     let written = node.state.read().time_ms;
     clock::not_before(written)
 }
 
+/// Validates the numeric request field `name` against `max`. A value of 0 selects `default`.
 pub(crate) fn limit(name: &str, value: u32, default: u32, max: u32) -> Result<u32, Status> {
     match value {
         0 => Ok(default),
         value if value <= max => Ok(value),
-        value => Err(Status::invalid_argument(format!("{name} {value} is more than {max}"))),
+        value => Err(Status::invalid_argument(format!("{name} {value} exceeds the maximum {max}"))),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Moving the cursors of a group: deciding where to, or only saying it.
+//! Resets the offsets of a consumer group, or previews the reset in a dry run.
 
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::reset_offset_request::To;
@@ -18,7 +18,7 @@ use crate::state::Progress;
 use crate::state::Queue;
 use crate::state::command::Command;
 
-/// A queue with what is known about it.
+/// A consumer group's position in one queue before the reset.
 struct Cursor {
     queue_id: u32,
     queue: Queue,
@@ -32,7 +32,7 @@ pub(crate) async fn reset(
 ) -> Result<wire::ResetOffsetResponse, Status> {
     let Some(to) = request.to else {
         return Err(Status::invalid_argument(
-            "no target offset is given: name an offset, a time, or the beginning or end",
+            "no reset target; specify an offset, a time, or the beginning or end of the queue",
         ));
     };
     let (group_id, topic_id, cursors) = cursors(node, &request)?;
@@ -47,7 +47,7 @@ pub(crate) async fn reset(
         };
         let targets = queues.iter().map(target).collect();
         let reset = wire::SetOffsets { group_id, topic_id, queues: targets };
-        // What pulls have said until now would come after it.
+        // Discard offset commits buffered from pulls, which would be applied after the reset.
         node.commits.take((group_id, topic_id));
         change(node, &Command::SetOffsets(reset)).await?;
         tell_members(node, &request, &queues).await;
@@ -55,16 +55,17 @@ pub(crate) async fn reset(
     Ok(wire::ResetOffsetResponse { queues })
 }
 
-/// Classic consumers hold their offsets themselves, and would commit the old ones again. They get a notice even if no cursor
-/// moved: they may have read on without a commit.
+/// Notifies remoting consumers of the reset. They track offsets locally and would otherwise commit
+/// the old ones again. They are notified even if no cursor moved, because they may have read ahead
+/// without committing.
 async fn tell_members(
     node: &Node,
     request: &wire::ResetOffsetRequest,
     queues: &[wire::ResetQueue],
 ) {
-    // An error means that another node leads now. Members that this node knows still get the notice.
+    // An error means that leadership has changed. Still notify the members known to this node.
     let _ = node.until_introduced().await;
-    // The broker chooses the messages of other consumers, and continues at the new offset.
+    // Pop consumers need no notification, because the broker tracks their position.
     if !node.clients.is_divided(&request.group) {
         return;
     }
@@ -80,14 +81,15 @@ async fn tell_members(
     futures::future::join_all(told).await;
 }
 
-/// Group id, topic id, and the queues that are meant.
+/// Returns the consumer group ID, the topic ID and the cursors of the selected queues.
 fn cursors(
     node: &Node,
     request: &wire::ResetOffsetRequest,
 ) -> Result<(u32, u32, Vec<Cursor>), Status> {
     let state = node.state.read();
     let group = state.group(&request.group).ok_or_else(|| no_group(&request.group))?;
-    // Nobody would receive again what is still here of a topic that has moved to another broker group.
+    // Reject a topic that has moved to another broker group: the messages left here would never be
+    // redelivered.
     let topic = state.topic(&request.topic).filter(|topic| topic.is_here());
     let topic = topic.ok_or_else(|| no_topic(&request.topic))?;
     let ids = (group.id, topic.record.id);
@@ -122,7 +124,7 @@ fn target(
                 state::offset_at(node.raft.store(), topic_id, queue_id, queue, start.timestamp_ms)
             }
             Err(_) => {
-                let text = format!("{} is not the number of a position", start.kind);
+                let text = format!("invalid position kind {}", start.kind);
                 return Err(Status::invalid_argument(text));
             }
         },
@@ -134,8 +136,8 @@ fn within(offset: u64, queue_id: u32, queue: Queue) -> Result<u64, Status> {
     match (queue.min..=queue.max).contains(&offset) {
         true => Ok(offset),
         false => Err(Status::out_of_range(format!(
-            "queue {queue_id} has offsets {} to {}, not {offset}; choose one queue with --queue, or \
-             a time",
+            "offset {offset} is out of range: queue {queue_id} has offsets {} to {}; select one \
+             queue with --queue, or specify a time",
             queue.min, queue.max
         ))),
     }

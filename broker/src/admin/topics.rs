@@ -1,4 +1,4 @@
-//! Topics.
+//! Creates, updates, deletes, restores and describes topics.
 
 use raftmq_proto::names;
 use raftmq_proto::raftmq as wire;
@@ -23,7 +23,7 @@ use crate::state::Topic;
 use crate::state::command::Command;
 
 const QUEUES_MAX: u32 = 1024;
-/// 2 GB of memory on every node.
+/// The highest allowed lite topic limit. This many lite topics use 2 GB of memory on every node.
 const LITE_TOPICS_MAX: u32 = 10_000_000;
 
 pub(crate) async fn create(
@@ -33,7 +33,7 @@ pub(crate) async fn create(
     names::new_topic(&request.name).map_err(|error| Status::invalid_argument(error.to_string()))?;
     let message_types = message_types(&request.message_types)?;
     if request.compacted && message_types != [i32::from(MessageType::Normal)] {
-        let text = "a compacted topic takes NORMAL messages alone: create it without another type";
+        let text = "a compacted topic accepts only NORMAL messages; remove the other types";
         return Err(Status::invalid_argument(text));
     }
     check_retention(node, &message_types, request.compacted, request.retention_ms)?;
@@ -57,27 +57,27 @@ pub(crate) async fn create(
             }
             Ok(to_wire(&topic, 0))
         }
-        other => panic!("creating a topic was answered with {other:?}"),
+        other => panic!("unexpected reply to CreateTopic: {other:?}"),
     }
 }
 
-/// Rejects a name that a topic of type FIFO or a compacted topic has in another broker group.
+/// Rejects a name that is in use by a FIFO or compacted topic in another broker group.
 async fn check_free(node: &Node, topic: &str) -> Result<(), Status> {
     let asked = wire::ListClusterRequest { ordered_topic: topic.to_owned(), ..Default::default() };
     if let Some(other) = node.other_broker_groups(asked).await.unwrap_or_default().first() {
         let leader = match other.leader_peer_address.is_empty() {
-            true => ", which has no leader: start its nodes",
+            true => ", which has no leader; start its nodes",
             false => "",
         };
         let broker_group = &other.name;
-        let text = format!("topic {topic} exists already, in broker group {broker_group}{leader}");
+        let text = format!("topic {topic} already exists in broker group {broker_group}{leader}");
         return Err(Status::already_exists(text));
     }
     Box::pin(forget_moved(node, topic)).await
 }
 
-/// Deletes a topic that has moved to another broker group, if it no longer exists there: this group may have been down when it
-/// was deleted.
+/// Deletes the local record of a topic that moved to another broker group and no longer exists
+/// there. The local group may have been down during the deletion.
 async fn forget_moved(node: &Node, name: &str) -> Result<(), Status> {
     let moved_to = node.state.read().topic(name).map_or(0, |topic| topic.moved_to);
     if moved_to == 0 {
@@ -126,7 +126,7 @@ async fn update_here(
     let queue_count = update.queue_count;
     if let Some(count) = queue_count {
         check_queue_count(&topic, count)?;
-        // All its messages have an order: new queues stay empty unless message groups move there.
+        // In an ordered topic, new queues stay empty unless a split assigns message groups to them.
         if route::is_ordered(&topic.message_types, topic.compacted) {
             split_queues(node, &topic, count).await?;
         }
@@ -134,14 +134,14 @@ async fn update_here(
     let command = Command::UpdateTopic(update);
     loop {
         match define(node, &command).await? {
-            // One command adds a limited number: the next one adds more.
+            // One command adds a limited number of queues, so repeat it until all exist.
             CommandReply::Topic(topic) if queue_count.is_some_and(|it| topic.queue_count < it) => {}
             CommandReply::Topic(topic) => {
                 let state = node.state.read();
                 let count = state.topics.get(&topic.id).map_or(0, |topic| topic.lite.len());
                 return Ok(to_wire(&topic, count));
             }
-            other => panic!("updating a topic was answered with {other:?}"),
+            other => panic!("unexpected reply to UpdateTopic: {other:?}"),
         }
     }
 }
@@ -153,17 +153,17 @@ async fn split_queues(
 ) -> Result<(), Status> {
     let command = Command::SplitQueues(wire::SplitQueues { topic_id: topic.id, queue_count });
     let mut count = topic.queue_count;
-    // One command adds a limited number.
+    // One command adds a limited number of queues.
     while count < queue_count {
         count = match change(node, &command).await? {
             CommandReply::Topic(topic) => topic.queue_count,
-            other => panic!("splitting queues was answered with {other:?}"),
+            other => panic!("unexpected reply to SplitQueues: {other:?}"),
         };
     }
     Ok(())
 }
 
-/// 0: as long as the broker keeps messages.
+/// Validates a per-topic retention time. A value of 0 selects the broker's retention time.
 fn check_retention(
     node: &Node,
     message_types: &[i32],
@@ -173,24 +173,23 @@ fn check_retention(
     let longest = node.config.retention;
     if !longest.is_zero() && retention_ms > longest.as_millis() as u64 {
         let text = format!(
-            "a topic can keep its messages for a shorter time than the broker, which keeps them for \
-             {longest:?}"
+            "topic retention must not exceed the broker's retention of {longest:?}"
         );
         return Err(Status::invalid_argument(text));
     }
     if retention_ms > 0 && message_types.contains(&MessageType::Lite.into()) {
         let text =
-            "lite topics are kept as long as other messages; let idle ones go with an expiration";
+            "a LITE topic cannot have its own retention; set an expiration for idle lite topics";
         return Err(Status::invalid_argument(text));
     }
     if retention_ms > 0 && compacted {
-        let text = "a compacted topic keeps a message until it is replaced: set no retention";
+        let text = "a compacted topic cannot have a retention; it keeps messages until replaced";
         return Err(Status::invalid_argument(text));
     }
     Ok(())
 }
 
-/// Refuses limits of lite topics where there are none.
+/// Rejects lite topic limits on a topic that is not of type LITE.
 fn check_lite(message_types: &[i32], is_limited: bool) -> Result<(), Status> {
     match is_limited && !message_types.contains(&MessageType::Lite.into()) {
         true => Err(Status::invalid_argument("only a topic of type LITE has lite topics")),
@@ -198,7 +197,7 @@ fn check_lite(message_types: &[i32], is_limited: bool) -> Result<(), Status> {
     }
 }
 
-/// Refuses a number of queues that the topic cannot change to.
+/// Rejects a queue count that the topic cannot change to.
 fn check_queue_count(topic: &wire::TopicRecord, count: u32) -> Result<(), Status> {
     let wire::TopicRecord { name, queue_count, .. } = topic;
     if count == *queue_count {
@@ -207,25 +206,25 @@ fn check_queue_count(topic: &wire::TopicRecord, count: u32) -> Result<(), Status
     limit("queue_count", count, QUEUES_DEFAULT, QUEUES_MAX)?;
     let refuse = |why: &str| Err(Status::failed_precondition(format!("topic {name} {why}")));
     if count < *queue_count {
-        return refuse(&format!("has {queue_count} queues, and cannot have fewer"));
+        return refuse(&format!("has {queue_count} queues; the queue count cannot be reduced"));
     }
     if names::group_of_topic(name).is_some() {
-        return refuse("holds the retries or dead letters of a consumer group, all in one queue");
+        return refuse("is a retry or dead-letter topic, which always has one queue");
     }
     if topic.message_types == [i32::from(MessageType::Lite)] {
-        return refuse("is of type LITE: each of its lite topics has a queue of its own");
+        return refuse("is of type LITE, which has one queue per lite topic");
     }
     Ok(())
 }
 
-/// What may be sent to a topic, each once and in order; the state holds nothing that clients do not
-/// know.
+/// Validates, sorts and deduplicates the message types of a topic; the default is NORMAL. Unknown
+/// types are rejected, so that the state never contains a type that clients do not support.
 fn message_types(asked: &[i32]) -> Result<Vec<i32>, Status> {
     let mut types = Vec::with_capacity(asked.len());
     for number in asked {
         match MessageType::try_from(*number) {
             Ok(MessageType::Unspecified) | Err(_) => {
-                let text = format!("{number} is not the number of a message type");
+                let text = format!("invalid message type {number}");
                 return Err(Status::invalid_argument(text));
             }
             Ok(kind) => types.push(kind),
@@ -238,8 +237,8 @@ fn message_types(asked: &[i32]) -> Result<Vec<i32>, Status> {
     types.dedup();
     let alone = [MessageType::Priority, MessageType::Lite];
     if types.len() > 1 && alone.iter().any(|kind| types.contains(kind)) {
-        let text = "a topic takes PRIORITY or LITE messages alone, or a mix of NORMAL, FIFO, DELAY \
-                    and TRANSACTION";
+        let text = "PRIORITY and LITE cannot be combined with other message types; only NORMAL, \
+                    FIFO, DELAY and TRANSACTION can be mixed";
         return Err(Status::invalid_argument(text));
     }
     Ok(types.into_iter().map(i32::from).collect())
@@ -271,19 +270,22 @@ pub(crate) async fn undelete(
     let Some(deleted) = deleted else {
         let hours = state::UNDELETE_WITHIN_MS / 3_600_000;
         return Err(Status::not_found(format!(
-            "no topic {deleted_name} was deleted within the last {hours} hours: check the name, or restore a backup"
+            "no topic {deleted_name} was deleted within the last {hours} hours; check the name, or \
+             restore a backup"
         )));
     };
     check_free(node, &name).await?;
     let is_taken = node.state.read().topic(&name).is_some();
     if is_taken {
         return Err(Status::already_exists(format!(
-            "topic {name} exists: restore the deleted one under another name, with `raftmq topic undelete {} --as NAME`",
+            "topic {name} already exists; restore the deleted topic under another name with \
+             `raftmq topic undelete {} --as NAME`",
             names::quoted(&deleted_name)
         )));
     }
     let undelete = Command::UndeleteTopic(wire::UndeleteTopic { topic_id: deleted.id, name });
-    // A topic that was created meanwhile can have taken over the id, and other groups would take this for its renaming.
+    // A topic created since the deletion may have inherited the UID. Reusing it would make other
+    // broker groups treat the restore as a rename of that topic.
     let is_in_use =
         !node.state.in_topics(|it| (it.record.uid == deleted.uid).then_some(())).is_empty();
     let id = if is_in_use { crate::background::definitions::new_id() } else { deleted.uid };
@@ -296,11 +298,11 @@ pub(crate) async fn undelete(
             let state = node.state.read();
             Ok(to_wire(&topic, state.topics.get(&topic.id).map_or(0, |topic| topic.lite.len())))
         }
-        other => panic!("restoring a topic was answered with {other:?}"),
+        other => panic!("unexpected reply to UndeleteTopic: {other:?}"),
     }
 }
 
-/// Corrects the answer that a topic does not exist, if its broker group is down.
+/// Turns `NotFound` into `Unavailable` if the topic is in another broker group that has no leader.
 async fn or_silent<T>(node: &Node, name: &str, answer: Result<T, Status>) -> Result<T, Status> {
     if !answer.as_ref().is_err_and(|error| error.code() == Code::NotFound) {
         return answer;
@@ -317,7 +319,7 @@ async fn or_silent<T>(node: &Node, name: &str, answer: Result<T, Status>) -> Res
     }
 }
 
-/// Refuses a topic that has moved to another broker group: it is there that it can be changed.
+/// Rejects a topic that has moved to another broker group. Only that group can modify it.
 fn check_stays(node: &Node, name: &str) -> Result<(), Status> {
     match node.state.read().topic(name).is_some_and(|topic| !topic.is_here()) {
         true => Err(no_topic(name)),

@@ -1,4 +1,4 @@
-//! Half messages whose producers have not decided.
+//! Lists pending transactions: half messages that are neither committed nor rolled back.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::state;
 const COUNT_DEFAULT: u32 = 100;
 const COUNT_MAX: u32 = 1000;
 
-/// Half messages by the time they were stored, topic id and transaction id.
+/// Half messages, ordered by (store time, topic ID, transaction ID).
 type Oldest = BTreeMap<(u64, u32, Vec<u8>), wire::HalfRecord>;
 
 pub(crate) async fn list(
@@ -42,7 +42,7 @@ pub(crate) async fn list(
     .await
 }
 
-/// The oldest ones, and how many there are in all.
+/// Returns the `count` oldest half messages and the total number of half messages.
 fn oldest(node: &Node, topic_id: Option<u32>, count: usize) -> (Oldest, u64) {
     let mut total_count = 0;
     let mut oldest = Oldest::new();
@@ -79,14 +79,14 @@ fn transaction(
     }
 }
 
-/// Where the message came from; `None` when it was decided meanwhile, or cannot be read, which must
-/// not hide the others.
+/// Returns the address of the half message's producer. Returns `None` if the transaction has just
+/// ended or the message is unreadable, so that the other transactions are still listed.
 fn born_host(node: &Node, half: &wire::HalfRecord) -> Option<String> {
     let (_, entry) = state::timer(node.raft.store(), half.timer.as_ref()?)?;
     match node.read(&entry) {
         Ok(message) => Some(message.into_message().born_host),
         Err(error) => {
-            tracing::error!(%error, "could not read a half message");
+            tracing::error!(%error, "failed to read a half message");
             None
         }
     }

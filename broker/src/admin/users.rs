@@ -1,4 +1,4 @@
-//! Users, and what each may do.
+//! Manages users and their access policies.
 
 use std::sync::Arc;
 
@@ -24,7 +24,8 @@ pub(crate) async fn create(
     names::user(&request.name).map_err(|error| Status::invalid_argument(error.to_string()))?;
     check_secret(request.secret.as_ref())?;
     if !request.is_super && !rules(node).has_super_user() {
-        let text = "the first user must be a super user, who can create others: add --super (mqadmin: -t Super)";
+        let text = "the first user must be a super user, so that it can create other users; add \
+                    --super (mqadmin: -t Super)";
         return Err(Status::failed_precondition(text));
     }
     let user = wire::UserRecord {
@@ -58,7 +59,8 @@ pub(crate) async fn delete(
     node: &Node,
     request: wire::DeleteUserRequest,
 ) -> Result<wire::DeleteUserResponse, Status> {
-    // The first user comes back at once.
+    // The configured initial user may be deleted, because the leader recreates it immediately if no
+    // super user is left.
     if node.config.first_user.as_ref().is_none_or(|first| first.access_key != request.name) {
         check_not_last(node, &request.name)?;
     }
@@ -82,7 +84,7 @@ pub(crate) async fn update_policies(
         let resource = checked_resource(resource).map_err(Status::invalid_argument)?;
         let count = user.policies.len();
         user.policies.retain(|policy| policy.resource != resource);
-        // With new ones, they need not have been there.
+        // A request that also adds policies may remove policies that do not exist.
         if request.added.is_empty() && user.policies.len() == count {
             let text = format!("user {} has no policy for {resource}", user.name);
             return Err(Status::not_found(text));
@@ -95,25 +97,27 @@ pub(crate) async fn update_policies(
     }
     if user.policies.len() > POLICIES_MAX {
         let text =
-            format!("a user can have {POLICIES_MAX} policies; a prefix stands for many names");
+            format!("a user can have at most {POLICIES_MAX} policies; match names by prefix");
         return Err(Status::resource_exhausted(text));
     }
     put(node, user).await
 }
 
-/// With everything that was changed before, which is in `node.rules` a moment later.
+/// Returns the access control list from the state, which includes all applied changes. `node.rules`
+/// may lag behind briefly.
 fn rules(node: &Node) -> Arc<Rules> {
     node.state.read().rules.clone()
 }
 
-/// Without a super user, everybody on the machine of a broker could create one.
+/// Rejects the removal of the last super user. Without one, any process on a broker's host could
+/// create a super user.
 fn check_not_last(node: &Node, name: &str) -> Result<(), Status> {
     let rules = rules(node);
     let mut super_users = rules.users().filter(|user| user.is_super && !user.disabled);
     let is_first = super_users.next().is_some_and(|user| user.name == name);
     if node.config.require_auth && is_first && super_users.next().is_none() {
         return Err(Status::failed_precondition(format!(
-            "{name} is the last super user: create another one first, or only change the secret key"
+            "{name} is the last super user; create another first, or change only the secret key"
         )));
     }
     Ok(())
@@ -124,7 +128,7 @@ fn known(node: &Node, name: &str) -> Result<wire::UserRecord, Status> {
     user.ok_or_else(|| super::rejected(Rejection::UserNotFound(name.to_owned())))
 }
 
-/// Replaces what is known of a user, unless somebody else did so meanwhile.
+/// Writes a user record. Fails if the user has been modified since `user.revision`.
 async fn put(node: &Node, user: wire::UserRecord) -> Result<wire::User, Status> {
     let shown = shown(&user);
     let replaces = user.revision;
@@ -132,7 +136,7 @@ async fn put(node: &Node, user: wire::UserRecord) -> Result<wire::User, Status> 
     Ok(shown)
 }
 
-/// Everything but the secret key.
+/// Converts a user record for a response, omitting the secret key.
 fn shown(user: &wire::UserRecord) -> wire::User {
     wire::User {
         name: user.name.clone(),
@@ -147,7 +151,8 @@ fn check_secret(secret: Option<&wire::Secret>) -> Result<(), Status> {
     match (SECRET_KEY_BYTES_MIN..=SECRET_KEY_BYTES_MAX).contains(&bytes) {
         true => Ok(()),
         false => Err(Status::invalid_argument(format!(
-            "the secret key has {bytes} bytes; it must have {SECRET_KEY_BYTES_MIN} to {SECRET_KEY_BYTES_MAX}"
+            "the secret key has {bytes} bytes; it must have {SECRET_KEY_BYTES_MIN} to \
+             {SECRET_KEY_BYTES_MAX}"
         ))),
     }
 }

@@ -1,14 +1,16 @@
-//! Topics, consumer groups and users are the same in all broker groups of a cluster.
+//! Synchronizes metadata (topics, consumer groups and users) between the broker groups of a
+//! cluster.
 //!
-//! The leader that creates, changes or deletes one tells the others at once. A group that was not reached, or is new, notices
-//! that its version differs from that of another group, and takes over what that one has.
-//! While all are the same, groups send each other nothing.
+//! The leader that makes a change pushes it to the other groups immediately. A group that missed
+//! the push, or is new, detects that its metadata version differs from another group's and pulls
+//! from that group. While all versions are equal, the groups exchange nothing.
 //!
-//! A leader syncs before it registers routes or accepts sends to shared topics: a topic may have been deleted and created again
-//! while its group was away. It does so after each election, and after its process was paused. Usually that takes one request to
-//! a name server. The wait is bounded by [`FAILOVER_WAIT`] or [`RETURN_WAIT`], and ends early when the requests fail.
+//! A leader syncs before it registers routes or accepts sends to shared topics, because a topic may
+//! have been deleted and recreated while its group was offline. It syncs after each election and
+//! after a process pause, usually with a single name server request. The wait is bounded by
+//! [`FAILOVER_WAIT`] or [`RETURN_WAIT`], and ends early if the requests fail.
 //!
-//! Not here: which of two changes counts (`state::apply::definitions`), what there is to tell (`state::definitions`).
+//! `state::apply::definitions` resolves conflicts, and `state::definitions` tracks the versions.
 
 use std::collections::BTreeMap;
 use std::collections::HashSet;
@@ -38,33 +40,35 @@ use crate::state::definitions::Kind;
 use crate::state::definitions::is_deleted;
 use crate::state::definitions::newest_ms;
 
-/// How often a leader asks whether its group lacks something.
+/// The interval at which the leader checks whether other broker groups have newer metadata.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// How long another group may take to answer.
+/// The timeout of a request to another broker group.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// Versions of other groups that are remembered.
+/// The maximum number of remote metadata versions to remember as merged.
 const COMPARED_MAX: usize = 1000;
-/// Bytes of a page, but for what is added in the last moment.
+/// The soft size limit of a page. The last step of a scan may exceed it.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 const ANSWER_BYTES_MAX: usize = 16 << 20;
-/// A group that had no leader for this long, or a leader that was paused for this long, counts as returning.
+/// The time without a leader, or the length of a leader pause, after which a broker group counts as
+/// returning from an outage.
 const ABSENCE: Duration = Duration::from_secs(3);
-/// How often a node notes that it is running and that its group has a leader.
+/// The interval at which a node records that it is running and that its group has a leader.
 const PRESENCE_INTERVAL: Duration = Duration::from_millis(500);
-/// Longest wait of sends and routes for the sync after a failover inside a running group.
+/// The maximum time for which sends and route registration wait for the sync after a failover.
 const FAILOVER_WAIT: Duration = Duration::from_millis(100);
-/// The same for a returning group.
+/// The maximum time for which sends and route registration wait for the sync after an outage.
 const RETURN_WAIT: Duration = Duration::from_secs(3);
-/// Different versions that one sync pulls at the same time.
+/// The maximum number of distinct metadata versions that one sync pulls concurrently.
 const PULLED_MAX: usize = 16;
 
-/// Draws an id for a cluster, topic, consumer group or user. Its upper bits are the time, so the older of two has the smaller id.
+/// Generates a random ID for a cluster, topic, consumer group or user. The upper bits are a
+/// timestamp, so older IDs are smaller.
 pub(crate) fn new_id() -> u64 {
     const RANDOM_BITS: u32 = 22;
     (clock::now_ms() << RANDOM_BITS) | (rand::random::<u64>() >> (u64::BITS - RANDOM_BITS))
 }
 
-/// Keeps the definitions of this group in step with the other groups while this node leads, until `stop`.
+/// Keeps the metadata in sync while this node is the leader, until `stop` is cancelled.
 pub(crate) async fn run(node: Node, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => (),
@@ -85,7 +89,8 @@ async fn compare_at_intervals(node: &Node) {
     }
 }
 
-/// Syncs whenever this node leads without being synced, and renews [`Node::is_synced`] while the process runs.
+/// Syncs whenever this node is a leader that has not synced, and keeps renewing [`Node::is_synced`]
+/// while the process runs.
 async fn sync_when_elected(node: &Node) {
     let mut leadership = node.leadership.clone();
     let mut had_leader_at: Option<Instant> = None;
@@ -99,7 +104,8 @@ async fn sync_when_elected(node: &Node) {
             }
             node.neighbours.note_synced(term, ABSENCE);
         }
-        // After a restart, a node names its last leader before it has heard from any.
+        // A restarted node reports its last known leader before any contact, so also require
+        // readiness.
         if has_leader && node.raft.status().not_ready.is_empty() {
             had_leader_at = Some(Instant::now());
         }
@@ -110,12 +116,13 @@ async fn sync_when_elected(node: &Node) {
     }
 }
 
-/// Syncs once. After `wait`, sends and routes no longer wait for it.
+/// Syncs once. After `wait`, sends and route registration proceed even if the sync is still
+/// running.
 async fn sync_within(node: &Node, term: u64, wait: Duration) {
     tokio::select! {
         synced = sync(node) => {
             if let Err(error) = synced {
-                tracing::warn!(%error, "the leader accepts sends without having synced definitions");
+                tracing::warn!(%error, "failed to sync metadata; accepting sends anyway");
             }
         }
         () = node.until_not_leading(term) => (),
@@ -123,17 +130,17 @@ async fn sync_within(node: &Node, term: u64, wait: Duration) {
     }
 }
 
-/// Counts this leader as synced from `wait` on. Never returns.
+/// Treats this leader as synced once `wait` has elapsed. Never returns.
 async fn admit_after(node: &Node, term: u64, wait: Duration) {
     tokio::time::sleep(wait).await;
-    tracing::info!(?wait, "the leader accepts sends while it is still syncing definitions");
+    tracing::info!(?wait, "metadata sync is still in progress; accepting sends anyway");
     loop {
         node.neighbours.note_synced(term, ABSENCE);
         tokio::time::sleep(PRESENCE_INTERVAL).await;
     }
 }
 
-/// Versions of other groups in which there was nothing for the own version.
+/// The hashes of remote metadata versions that have nothing new for the local version `own`.
 #[derive(Default)]
 struct Compared {
     own: u64,
@@ -150,7 +157,8 @@ impl Compared {
         self.follow(node, own.newest_ms, &others).await
     }
 
-    /// Takes over what has happened since in one of these groups. An unresponsive group does not block the others.
+    /// Pulls the changes since `since_ms` from the first of `others` that has an unmerged version
+    /// and responds. An unresponsive group does not block the rest.
     async fn follow(
         &mut self,
         node: &Node,
@@ -162,7 +170,8 @@ impl Compared {
             if other.definitions.is_none_or(|it| self.others.contains(&it.hash)) {
                 continue;
             }
-            // Mostly that is enough.
+            // An incremental pull is usually enough. Fall back to a full pull if the versions still
+            // differ.
             let mut version = pull(node, other, since_ms).await;
             let own = node.state.read().definitions.version();
             if version.as_ref().is_ok_and(|version| version.hash != own.hash) {
@@ -180,25 +189,27 @@ impl Compared {
     }
 }
 
-/// Takes over everything that the other groups have, if their definitions differ from those of this group. A group
-/// that belongs to no cluster yet joins the one of its name servers afterwards.
+/// Pulls all metadata from the broker groups whose version differs from the local one. If this
+/// group is not in a cluster yet, it then joins the cluster of its name servers.
 ///
 /// # Errors
-/// There are such groups, and none of them responded.
+/// Returns an error if some groups differ and none of them responds, or if joining fails.
 pub(crate) async fn sync(node: &Node) -> Result<(), String> {
     let Some(listed) = node.survey().await else { return Ok(()) };
     let has_others = listed.groups.iter().any(|it| it.name != node.config.broker_group);
     let pulled = pull_all(node, listed.groups).await;
-    // Groups of a cluster without an id have no topics, so nobody has to wait for them.
+    // A cluster without an ID has no topics yet, so a failed pull does not matter.
     if listed.cluster_id != 0 {
         pulled?;
     }
     join(node, listed.cluster_id, has_others).await
 }
 
-/// Adopts the id of the cluster, or founds the cluster if `known_id` is 0. A group without topics and consumer groups founds
-/// none: the cluster may exist, and its groups be down. Any other group joins only if the cluster `has_others` to pull
-/// from, because its own settings would otherwise replace theirs.
+/// Adopts the cluster ID `known_id`, or creates the cluster if `known_id` is 0.
+///
+/// A broker group without topics and consumer groups never creates a cluster, because the cluster
+/// may exist with all its groups down. A non-empty group joins only if the cluster `has_others` to
+/// pull from; otherwise its settings would overwrite theirs.
 async fn join(node: &Node, known_id: u64, has_others: bool) -> Result<(), String> {
     let (own_id, is_empty) = {
         let state = node.state.read();
@@ -216,14 +227,15 @@ async fn join(node: &Node, known_id: u64, has_others: bool) -> Result<(), String
         let command = Command::JoinCluster(wire::JoinCluster { cluster_id });
         node.proposer.propose(&command).await.map_err(|error| error.to_string())?;
         let cluster_id = format!("{cluster_id:016x}");
-        tracing::info!(cluster_id, "the broker group has joined its cluster");
+        tracing::info!(cluster_id, "broker group joined the cluster");
     }
     Ok(())
 }
 
-/// Pulls each version that differs from the own one, from the first of its groups that responds.
+/// Pulls each metadata version that differs from the local one, from the first broker group with
+/// that version that responds. Succeeds if any pull succeeds.
 async fn pull_all(node: &Node, mut groups: Vec<wire::BrokerGroup>) -> Result<(), String> {
-    // Groups that cannot trust each other do not wait for each other.
+    // Do not wait for broker groups that this node cannot trust.
     groups.retain(|it| it.name != node.config.broker_group && node.trusts_broker_groups());
     let own = node.state.read().definitions.version();
     let mut by_version: BTreeMap<u64, Vec<wire::BrokerGroup>> = BTreeMap::new();
@@ -250,20 +262,21 @@ async fn pull_any(node: &Node, alike: Vec<wire::BrokerGroup>) -> Result<(), Stri
     failure
 }
 
-/// Groups with something that this one may lack.
+/// Returns the broker groups that may have metadata that the local group lacks.
 async fn unlike(node: &Node) -> Result<Vec<wire::BrokerGroup>, String> {
     let own = node.state.read().definitions.version();
     node.other_broker_groups(wire::ListClusterRequest { unlike: Some(own), ..Default::default() })
         .await
 }
 
-/// Whether broker groups share users. These include secret keys, so only nodes with a certificate may get them.
+/// Returns whether broker groups share users. User records contain secret keys, so they are shared
+/// only between nodes that authenticate with certificates.
 fn shares_users(node: &Node) -> bool {
     node.config.knows_nodes()
 }
 
-/// Takes over what another group has, a page at a time, as far as something happened to it since. Returns the version of
-/// which nothing is missing: what has changed there since then may be.
+/// Pulls and merges another broker group's changes since `since_ms`, page by page. Returns the
+/// version of the first page, because changes made during the pull may have been missed.
 async fn pull(
     node: &Node,
     other: &wire::BrokerGroup,
@@ -275,7 +288,7 @@ async fn pull(
     loop {
         let listed = leader.list(in_time(TIMEOUT, asked.clone())).await;
         let mut page = listed.map_err(|status| untold(other, status.message()))?.into_inner();
-        // What was tried out on a group before it joins changes no setting of the cluster.
+        // The cluster's settings override any that a broker group had before it joined.
         let is_joining = node.state.read().cluster_id == 0 && other.cluster_id != 0;
         for times in page.definitions.iter_mut().filter_map(|it| it.times.as_mut()) {
             times.overrides = is_joining;
@@ -292,8 +305,8 @@ async fn pull(
     }
 }
 
-/// Tells all groups that follow this one what has become of a topic, consumer group or user. Returns the names of those that
-/// do not answer.
+/// Pushes the current state of a topic, consumer group or user to all broker groups that sync from
+/// the local group. Returns the names of the groups that did not respond.
 pub(crate) async fn spread(node: &Node, kind: Kind, name: &str) -> Vec<String> {
     let definition = {
         let state = node.state.read();
@@ -307,17 +320,17 @@ pub(crate) async fn spread(node: &Node, kind: Kind, name: &str) -> Vec<String> {
     let told = others.into_iter().map(async |other| {
         let told = tell(node, &other, definition.clone()).await;
         told.err().map(|error| {
-            tracing::warn!(%error, "another broker group lacks a change for now");
+            tracing::warn!(%error, "failed to push a metadata change to another broker group");
             other.name
         })
     });
     join_all(told).await.into_iter().flatten().collect()
 }
 
-/// Has another group take over one of them.
+/// Pushes one topic, consumer group or user to another broker group.
 ///
 /// # Errors
-/// It has not, or has not answered.
+/// Returns an error if the group has no leader, fails to merge the item, or does not respond.
 pub(crate) async fn tell(
     node: &Node,
     other: &wire::BrokerGroup,
@@ -332,17 +345,18 @@ fn connect(
     node: &Node,
     other: &wire::BrokerGroup,
 ) -> Result<DefinitionsClient<ToBrokerGroup>, String> {
-    let no_leader = || format!("broker group {} has no leader: start its nodes", other.name);
+    let no_leader = || format!("broker group {} has no leader; start its nodes", other.name);
     let leader = node.to_leader(other).ok_or_else(no_leader)?;
     Ok(DefinitionsClient::new(leader).max_decoding_message_size(ANSWER_BYTES_MAX))
 }
 
 fn untold(other: &wire::BrokerGroup, why: &str) -> String {
     let wire::BrokerGroup { name, leader_peer_address, .. } = other;
-    format!("broker group {name}, whose leader is at {leader_peer_address}, does not answer: {why}")
+    format!("request to broker group {name} (leader at {leader_peer_address}) failed: {why}")
 }
 
-/// Takes over what is newer than what this group has, which this node leads. Of each kind all at once.
+/// Merges the items that are newer than the local ones. Must run on the leader. Items of the same
+/// kind are merged concurrently.
 async fn take(node: &Node, definitions: &[wire::Definition]) -> Result<(), ProposeError> {
     for same_kind in definitions.chunk_by(|one, other| one.kind == other.kind) {
         let taken = join_all(same_kind.iter().map(|definition| take_one(node, definition))).await;
@@ -351,12 +365,12 @@ async fn take(node: &Node, definitions: &[wire::Definition]) -> Result<(), Propo
     Ok(())
 }
 
-/// Deletes a topic that had moved from here to another group, and was deleted there: nobody could delete it here, nor create
-/// another one with its name.
+/// Deletes the local record of a topic that moved to another broker group and was deleted there.
+/// Otherwise the record could never be deleted, and would block the name.
 async fn delete_moved(node: &Node, told: &wire::Definition) -> Result<(), ProposeError> {
     let name = told.name.clone();
     let has_moved = node.state.read().topic(&name).is_some_and(|topic| !topic.is_here());
-    // Without times, the topic comes back.
+    // An item without a version means that the topic is moving back to this group.
     if has_moved && told.kind() == Kind::Topic && told.times.is_some() {
         node.proposer.propose(&Command::DeleteTopic(wire::DeleteTopic { name })).await?;
     }
@@ -372,8 +386,8 @@ async fn take_one(node: &Node, definition: &wire::Definition) -> Result<(), Prop
     let known = node.state.read().definitions.times(kind, &name);
     let is_outdated = is_deleted(&known, told.id, told.created_ms);
     if definition.topic.is_some() && !is_outdated {
-        // All groups have it, and it was not deleted since. So the one that had moved is gone, and this group was down when the
-        // others were told.
+        // The remote topic is shared by all groups and has not been deleted. So a moved topic with
+        // this name was deleted, and this group missed the deletion while it was down.
         delete_moved(node, definition).await?;
     }
     for deletion in &told.deletions {
@@ -393,7 +407,8 @@ async fn take_one(node: &Node, definition: &wire::Definition) -> Result<(), Prop
         (state.has(kind, &name), state.definitions.times(kind, &name))
     };
     if is_here && times.id == known.id && times.changed_ms <= known.changed_ms {
-        // An earlier leader may have created the topic, and failed before its consumers began in it.
+        // A previous leader may have created the topic and failed before it initialized the
+        // offsets.
         return match kind == Kind::Topic && is_unused(node, &name) {
             true => begin(node, definition).await,
             false => Ok(()),
@@ -402,7 +417,7 @@ async fn take_one(node: &Node, definition: &wire::Definition) -> Result<(), Prop
     let Some(put) = put(node, definition, is_here) else { return Ok(()) };
     let put = Command::At(Box::new(put), times);
     let queue_count = definition.topic.as_ref().map_or(0, |topic| topic.queue_count);
-    // A rejection says that something newer came meanwhile. One command adds a limited number of queues.
+    // One command adds a limited number of queues. A rejection means that a newer change won.
     while let CommandReply::Topic(topic) = node.proposer.propose(&put).await?
         && topic.queue_count < queue_count
     {}
@@ -412,7 +427,8 @@ async fn take_one(node: &Node, definition: &wire::Definition) -> Result<(), Prop
     }
 }
 
-/// Restores a topic that another group has restored, if this group has it among its deleted ones, or still under its earlier name.
+/// Mirrors another broker group's restore of a topic, if the topic exists locally as a deleted
+/// topic or under its previous name.
 async fn restore(
     node: &Node,
     told: &wire::TopicRecord,
@@ -433,7 +449,7 @@ async fn restore(
     let deleted = node.state.read().last_deleted(|topic| topic.uid == id);
     if let Some(deleted) = deleted {
         let undelete = wire::UndeleteTopic { topic_id: deleted.id, name: told.name.clone() };
-        // Its settings count as older than those of the other group, which the caller applies next.
+        // Mark the restored settings as older than the remote ones, which the caller applies next.
         let times = wire::Times { id, created_ms, ..DEFAULTS };
         node.proposer
             .propose(&Command::At(Box::new(Command::UndeleteTopic(undelete)), times))
@@ -442,7 +458,7 @@ async fn restore(
     Ok(())
 }
 
-/// The command for a deletion that another group has made.
+/// Builds the command that replays another broker group's deletion.
 fn delete(kind: Kind, name: &str, deletion: &wire::Deletion) -> Command {
     let name = name.to_owned();
     let delete = match kind {
@@ -454,13 +470,14 @@ fn delete(kind: Kind, name: &str, deletion: &wire::Deletion) -> Command {
     Command::At(Box::new(delete), wire::Times { id, deleted_ms, ..Default::default() })
 }
 
-/// Whether a topic has never had a message here.
+/// Returns whether the topic has never stored a message in this broker group.
 fn is_unused(node: &Node, topic: &str) -> bool {
     let state = node.state.read();
     state.topic(topic).is_some_and(|topic| topic.queues.iter().all(|queue| queue.max == 0))
 }
 
-/// Creates it, or changes what can be changed. `None`: it is deleted.
+/// Builds the command that creates the item, or updates its mutable settings if it exists. Returns
+/// `None` if the item is deleted.
 fn put(node: &Node, definition: &wire::Definition, is_here: bool) -> Option<Command> {
     let wire::Definition { user, consumer_group, topic, .. } = definition;
     if let Some(user) = user {
@@ -475,7 +492,7 @@ fn put(node: &Node, definition: &wire::Definition, is_here: bool) -> Option<Comm
                 name: group.name,
                 receive_rate_max: Some(group.receive_rate_max),
                 max_attempts: Some(group.max_attempts),
-                // An empty one stands for the default.
+                // An empty backoff selects the default.
                 backoff: Some(group.backoff.unwrap_or_default()),
                 lite_subscriptions_max: Some(group.lite_subscriptions_max),
             }),
@@ -496,7 +513,7 @@ fn put(node: &Node, definition: &wire::Definition, is_here: bool) -> Option<Comm
         true => Command::UpdateTopic(wire::UpdateTopic {
             name: topic.name.clone(),
             send_rate_max: Some(topic.send_rate_max),
-            // Fewer than there are change nothing.
+            // A count below the current one is ignored.
             queue_count: Some(topic.queue_count),
             retention_ms: Some(topic.retention_ms),
             lite_topics_max: Some(topic.lite_topics_max),
@@ -520,7 +537,7 @@ fn create_topic(topic: &wire::TopicRecord) -> Command {
     })
 }
 
-/// Makes this group the one that stores the messages of an ordered topic.
+/// Takes over an ordered topic, so that this broker group stores its messages.
 async fn host(node: &Node, definition: &wire::Definition) -> Result<(), ProposeError> {
     let Some(topic) = &definition.topic else { return Ok(()) };
     let before = node.state.read().topic(&topic.name).map(|it| (it.record.id, it.moved_to));
@@ -528,7 +545,7 @@ async fn host(node: &Node, definition: &wire::Definition) -> Result<(), ProposeE
         let times = wire::Times { id: topic.uid, ..Default::default() };
         node.proposer.propose(&Command::At(Box::new(create_topic(topic)), times)).await?;
     } else if let Some((topic_id, 1..)) = before {
-        // It comes back, and may have got more queues and other settings meanwhile.
+        // The topic is moving back. Its queue count and settings may have changed since it left.
         let queue_count = topic.queue_count;
         let split = Command::SplitQueues(wire::SplitQueues { topic_id, queue_count });
         for command in std::iter::once(split).chain(put(node, definition, true)) {
@@ -550,8 +567,9 @@ async fn host(node: &Node, definition: &wire::Definition) -> Result<(), ProposeE
     Ok(())
 }
 
-/// Consumer groups that read the topic elsewhere get all that comes in here, also if they were made to begin at the last
-/// message: that was when they began there.
+/// Initializes the offsets of the consumer groups that read the topic in another broker group, so
+/// that they receive every message stored here. This includes groups that start at the last
+/// message, because that position applied when they first started.
 async fn begin(node: &Node, definition: &wire::Definition) -> Result<(), ProposeError> {
     let commands = {
         let state = node.state.read();
@@ -560,7 +578,7 @@ async fn begin(node: &Node, definition: &wire::Definition) -> Result<(), Propose
         let topic_id = topic.record.id;
         let cursors = topic.queues.iter().zip(0..).map(|(queue, queue_id)| wire::QueueOffset {
             queue_id,
-            // A topic that comes back has messages that were consumed.
+            // A topic that moves back still has old messages, which were already consumed.
             offset: if topic.moved_to == 0 { 0 } else { queue.max },
         });
         let queues = Vec::from_iter(cursors);
@@ -576,14 +594,14 @@ async fn begin(node: &Node, definition: &wire::Definition) -> Result<(), Propose
     Ok(())
 }
 
-/// Serves the leaders of other broker groups.
+/// The gRPC service through which the leaders of other broker groups pull and push metadata.
 pub(crate) struct DefinitionsService(pub(crate) Node);
 
 impl DefinitionsService {
     fn check_leads(&self) -> Result<(), Status> {
         match self.0.leading_term() {
             Some(_) => Ok(()),
-            None => Err(Status::unavailable("another node of the broker group leads now")),
+            None => Err(Status::unavailable("this node is not the leader of its broker group")),
         }
     }
 }
@@ -595,7 +613,7 @@ impl Definitions for DefinitionsService {
         request: Request<wire::ListDefinitionsRequest>,
     ) -> Result<Response<wire::ListDefinitionsResponse>, Status> {
         self.check_leads()?;
-        // There may be very many: not on a thread that serves clients.
+        // The scan may be long, so keep it off the async worker threads.
         let asked = request.into_inner();
         let page = self.0.reading(move |node| page(node, &asked)).await;
         page.map(Response::new).ok_or_else(|| Status::unavailable("this node is shutting down"))
@@ -651,7 +669,7 @@ mod tests {
     use crate::broker::assemble_alone;
     use crate::state::State;
 
-    /// A group that changes between its first page and its last one.
+    /// A mock broker group whose metadata changes between its first and last page.
     struct Changing;
 
     #[tonic::async_trait]
@@ -678,7 +696,7 @@ mod tests {
         }
     }
 
-    /// Another group, whose leader is there.
+    /// Starts a [`Changing`] server and returns its broker group record.
     async fn changing() -> wire::BrokerGroup {
         let listener = Listener::bind("127.0.0.1:0", None).await.expect("a free port");
         let leader_peer_address = listener.local_addr().expect("an address").to_string();
@@ -705,7 +723,7 @@ mod tests {
         let silent = wire::BrokerGroup { leader_peer_address, definitions, ..Default::default() };
         let mut compared = Compared::default();
         let outcome = compared.follow(&node, 0, &[silent, changing().await]).await;
-        assert!(outcome.is_err(), "operators are to know");
+        assert!(outcome.is_err(), "the failure must be reported");
         assert_eq!(compared.others, HashSet::from([1]));
         raft.shutdown().await;
     }
@@ -721,7 +739,7 @@ mod tests {
             node.proposer.propose(&command).await.unwrap();
         }
         assert!(!node.state.read().topic("t").unwrap().is_here());
-        // What the other group tells when it has deleted the topic.
+        // The other group pushes this item after it deletes the topic.
         let deleted = State::default().definition(Kind::Topic, "t");
         let told = wire::TakeDefinitionsRequest { definitions: vec![deleted] };
         DefinitionsService(node.clone()).take(Request::new(told)).await.unwrap();
@@ -758,7 +776,8 @@ mod tests {
         raft.shutdown().await;
     }
 
-    /// Otherwise a consumer group that starts at the last message never gets what comes in before its first receive.
+    /// Otherwise a consumer group that starts at the last message misses messages stored before its
+    /// first receive.
     #[tokio::test(flavor = "multi_thread")]
     async fn consumers_begin_in_a_topic_that_an_earlier_leader_only_created() {
         let (node, raft, _directory) = assemble_alone().await;
@@ -789,7 +808,7 @@ mod tests {
         raft.shutdown().await;
     }
 
-    /// Takes over all definitions of another node.
+    /// Merges all metadata of `from` into `to`.
     async fn copy(from: &Node, to: &Node) {
         let listed = page(from, &wire::ListDefinitionsRequest::default());
         take(to, &listed.definitions).await.unwrap();

@@ -1,5 +1,5 @@
-//! Looks at the disks of the group, and notes what they still have room for (`node::room`). A leader whose disk fills up
-//! gives way to a follower that has room.
+//! Monitors free disk space in the broker group and updates the disk budget (`node::room`). A
+//! leader whose disk is filling up transfers leadership to a follower with free space.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -11,10 +11,11 @@ use crate::node::Node;
 use crate::node::room::Disk;
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// An answer that takes longer comes from a node that is not needed, or there is no majority.
+/// The timeout of a status request. A slower follower is either not needed for the quorum, or the
+/// group has no quorum anyway.
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Looks at the disks until `stop`.
+/// Checks the disks periodically until `stop` is cancelled.
 pub(crate) async fn watch(node: Node, stop: CancellationToken) {
     loop {
         look(&node).await;
@@ -25,14 +26,14 @@ pub(crate) async fn watch(node: Node, stop: CancellationToken) {
     }
 }
 
-/// Whether this node's own disk has less than twice its reserve.
+/// Returns whether the free space on the local disk is less than twice the reserve.
 pub(super) fn is_short(node: &Node) -> bool {
     let own = Disk::of(node.raft.status());
     own.spare_bytes() < own.reserve_bytes()
 }
 
 async fn look(node: &Node) {
-    // First: what is stored meanwhile counts twice rather than not at all.
+    // Read this first, so that concurrent writes are counted twice instead of being missed.
     let ended_bytes = node.room.ended_bytes();
     let own = Disk::of(node.raft.status());
     if node.leading_term().is_none() {
@@ -42,20 +43,21 @@ async fn look(node: &Node) {
     let heir = heir(&own, &followers, needed);
     let scarcest = scarcest_needed(own, followers, needed);
     if let Some(heir) = heir {
-        tracing::warn!(heir, "this disk fills up and others have room: handing leadership over");
+        tracing::warn!(heir, "disk is filling up; transferring leadership to a follower");
         if !node.room.lend(&scarcest, ended_bytes) {
             node.room.note(scarcest.clone(), ended_bytes);
         }
         match node.raft.transfer_leader(Some(heir)).await {
-            // The next look notes the disk. Until then, messages that still come here are not refused.
+            // The next check updates the budget. Until then, sends that still arrive are accepted.
             Ok(()) => return,
-            Err(error) => tracing::warn!(error, "could not hand leadership over"),
+            Err(error) => tracing::warn!(error, "failed to transfer leadership"),
         }
     }
     node.room.note(scarcest, ended_bytes);
 }
 
-/// The disks of the other voters that answer, and how many of them make a majority with this node.
+/// Returns the disk usage of the other reachable voters, and the number of followers that form a
+/// quorum with this node.
 async fn followers(node: &Node) -> (Vec<Disk>, usize) {
     let voters: Vec<MemberInfo> =
         node.raft.members().into_iter().filter(|member| member.voter).collect();
@@ -66,7 +68,8 @@ async fn followers(node: &Node) -> (Vec<Disk>, usize) {
     (answers.into_iter().flatten().map(Disk::of).collect(), needed)
 }
 
-/// Of the leader's disk and those of the `needed` followers that have most, the one that has least.
+/// Returns the fullest disk in the best quorum: the leader and the `needed` followers with the most
+/// free space.
 fn scarcest_needed(own: Disk, mut followers: Vec<Disk>, needed: usize) -> Disk {
     followers.sort_by_key(|disk| Reverse(disk.spare_bytes()));
     followers.truncate(needed);
@@ -74,8 +77,8 @@ fn scarcest_needed(own: Disk, mut followers: Vec<Disk>, needed: usize) -> Disk {
     followers.into_iter().min_by_key(Disk::spare_bytes).unwrap_or_default()
 }
 
-/// Who should lead instead of a leader that will soon refuse messages: the follower with most room, if there
-/// is a majority without the leader.
+/// Returns the follower with the most free space, if the leader is about to reject sends and the
+/// followers with free space form a quorum without it.
 fn heir(own: &Disk, followers: &[Disk], needed: usize) -> Option<u64> {
     let has_room = |disk: &&Disk| disk.spare_bytes() > disk.reserve_bytes() / 2;
     let able: Vec<&Disk> = followers.iter().filter(has_room).collect();
@@ -108,9 +111,9 @@ mod tests {
             let followers = (2..).zip(followers).map(|(id, free)| disk(id, *free)).collect();
             scarcest_needed(disk(1, 5 * GIB), followers, 1).node_id
         };
-        assert_eq!(scarcest(&[0, 6 * GIB]), 1, "two have room");
-        assert_eq!(scarcest(&[0, 4 * GIB]), 3, "the better one of the two");
-        assert_eq!(scarcest(&[0]), 2, "the third does not answer");
+        assert_eq!(scarcest(&[0, 6 * GIB]), 1, "two nodes have free space");
+        assert_eq!(scarcest(&[0, 4 * GIB]), 3, "the follower with more free space counts");
+        assert_eq!(scarcest(&[0]), 2, "node 3 is unreachable");
     }
 
     #[test]
@@ -127,7 +130,7 @@ mod tests {
     async fn a_node_stops_although_its_disk_fills_up_meanwhile() {
         let (node, raft, directory) = assemble_alone().await;
         node.until_leading().await;
-        // Every write to it finds no room.
+        // Every write to this file fails with ENOSPC.
         let file = directory.path().join("log/meta.new");
         while std::os::unix::fs::symlink("/dev/full", &file).is_err() {
             tokio::task::yield_now().await;
@@ -135,6 +138,6 @@ mod tests {
         let log = node.raft.log().clone();
         tokio::spawn(async move { log.reserve_term(1_000).await });
         let stopped = tokio::time::timeout(Duration::from_secs(30), raft.shutdown()).await;
-        stopped.expect("it waits for room");
+        stopped.expect("shutdown should not wait for free disk space");
     }
 }

@@ -1,4 +1,4 @@
-//! Creates the super user that the configuration names, while the group has none.
+//! Creates the configured initial super user whenever the broker group has no super user.
 
 use std::time::Duration;
 
@@ -12,14 +12,16 @@ use crate::state::command::Command;
 use crate::state::definitions::DEFAULTS;
 use crate::state::definitions::Kind;
 
-/// Pause after each attempt.
+/// The pause after each attempt to create the user.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The first user has the same id in every broker group. Otherwise a new group would bring it back after it was deleted.
+/// The ID of the initial user. It is equal in all broker groups, so that a new group cannot
+/// resurrect the user after its deletion.
 const USER_ID: u64 = 1;
-/// What to do without a super user.
+/// The remedy that is logged when there is no super user.
 const NEXT: &str = "on this machine, run: raftmq user create NAME --super";
 
-/// Looks until `stop`, when this node begins to lead and when users have changed.
+/// Checks for a super user after each election win and each change to users, until `stop` is
+/// cancelled.
 pub(crate) async fn run(node: Node, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => (),
@@ -47,12 +49,14 @@ async fn look(node: &Node) {
     }
 }
 
+/// Creates the initial user, if one is configured.
+///
 /// # Errors
-/// It may succeed the next time.
+/// Returns an error if the proposal fails. A retry may succeed.
 async fn create(node: &Node) -> Result<(), ProposeError> {
     let Some(first) = node.config.first_user.clone() else {
         if node.config.require_auth {
-            tracing::warn!(next = NEXT, "access control is on, and there is no super user");
+            tracing::warn!(next = NEXT, "access control is enabled, but there is no super user");
         }
         return Ok(());
     };
@@ -71,13 +75,13 @@ async fn create(node: &Node) -> Result<(), ProposeError> {
             tracing::info!(target: "audit", user = first.access_key, "created the first user");
             Ok(())
         }
-        // Such as: there is a user with this name who is disabled, or no super user.
+        // For example, a user with this name exists but is disabled or not a super user.
         Ok(outcome) => {
-            tracing::error!(?outcome, next = NEXT, "could not create the first user");
+            tracing::error!(?outcome, next = NEXT, "failed to create the first user");
             Ok(())
         }
         Err(error) => {
-            tracing::warn!(%error, "could not create the first user, trying again");
+            tracing::warn!(%error, "failed to create the first user; retrying");
             Err(error)
         }
     }

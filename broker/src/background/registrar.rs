@@ -1,13 +1,16 @@
-//! Tells every name server about this group, while this node leads it.
+//! Registers the broker group's route with the name servers while this node is the leader.
 //!
-//! Each name server has a task of its own, so that a dead one delays nobody. Connections to it are kept, and its name is
-//! resolved again when one breaks. Changes of leader, members or topics are sent at once.
+//! Each name server has a dedicated task, so that an unreachable one does not delay the others.
+//! Connections are reused, and the host name is resolved again when one breaks. Changes to the
+//! leader, the members or the topics are sent immediately.
 //!
-//! Topics are sent only when a name server asks for them: a heartbeat costs the same however many there are. When one changes,
-//! all are sent: where there are many, several changes go out together.
+//! The topic list is sent only when a name server requests it, so the cost of a heartbeat does not
+//! depend on the number of topics. Any topic change resends the whole list; with many topics,
+//! changes are batched.
 //!
-//! A new group first takes over the id of the cluster and what its other groups have: clients that are sent to it find their
-//! topics and consumer groups there. Every other leader waits for its sync for a bounded time (`definitions`).
+//! A new broker group adopts the cluster ID and the metadata of the other groups before it
+//! registers, so that clients routed to it find their topics and consumer groups. Any other leader
+//! waits a bounded time for its metadata sync (see `definitions`).
 
 use std::time::Duration;
 
@@ -27,12 +30,14 @@ use crate::node::neighbours;
 use crate::node::peers::in_time;
 
 const HEARTBEAT: Duration = Duration::from_secs(2);
-/// Without a heartbeat a name server drops the route after this long; three may be lost.
+/// The time after which a name server drops the route without a heartbeat. Tolerates three lost
+/// heartbeats.
 const TTL: Duration = Duration::from_secs(8);
-/// Shortest time between a registration and the next one for changed topics, for each topic that there is: all are sent.
+/// The minimum pause, per existing topic, before a topic change triggers another registration. The
+/// pause scales because the whole topic list is sent.
 const PAUSE_FOR_EACH: Duration = Duration::from_micros(50);
 
-/// Runs until `stop`.
+/// Sends heartbeats to `name_server` until `stop` is cancelled.
 pub(crate) async fn run(node: Node, name_server: String, stop: CancellationToken) {
     let mut leadership = node.leadership.clone();
     let mut metadata = node.metadata.clone();
@@ -50,7 +55,7 @@ pub(crate) async fn run(node: Node, name_server: String, stop: CancellationToken
         };
         let trouble = registered
             .err()
-            .map(|error| format!("name server {name_server} gets no routes: {error}"));
+            .map(|error| format!("failed to register with name server {name_server}: {error}"));
         node.raft.note_trouble(&name_server, trouble.unwrap_or_default());
         let topic_count = node.state.read().topics.len() as u32;
         let pause = HEARTBEAT.min(PAUSE_FOR_EACH * topic_count);
@@ -67,20 +72,21 @@ pub(crate) async fn run(node: Node, name_server: String, stop: CancellationToken
     }
 }
 
-/// Tells a name server that this group still exists while it has no leader, so that no other group gets its name.
+/// Reports a leaderless broker group to a name server, so that no other group can claim its name.
 async fn keep_name(node: &Node, name_server: &str) {
     let route = node.route_without_topics();
     if route.is_leaderless
         && node.raft.is_member()
         && let Some(mut client) = node.registry(name_server)
     {
-        // The next heartbeat tries again.
+        // The next heartbeat retries.
         let _failed = tell(&mut client, route).await;
     }
 }
 
-/// `was_accepted`: what the name server said last. One that has restarted does not know to which group a name belongs, nor
-/// which cluster it served.
+/// Registers the route. `was_accepted` stores the result of the previous registration, which is
+/// sent along because a restarted name server has lost the owner of each group name and its cluster
+/// ID.
 async fn register(
     node: &Node,
     name_server: &str,
@@ -93,7 +99,7 @@ async fn register(
         Box::pin(definitions::sync(node)).await?;
     }
     let client = node.registry(name_server);
-    let mut client = client.ok_or_else(|| "the address is invalid".to_owned())?;
+    let mut client = client.ok_or_else(|| "invalid address".to_owned())?;
     let before = *was_accepted;
     let with = |route| GroupRoute {
         was_refused: before == Some(false),
@@ -118,7 +124,8 @@ async fn tell(
     answer.map(Response::into_inner).map_err(|status| cause(&status))
 }
 
-/// Why a call failed. The error alone does not say that the port is wrong, such as when it is the one for RocketMQ 4 clients.
+/// Describes a failed request. Adds a hint to errors that may indicate a wrong port, such as the
+/// name server's remoting port.
 fn cause(status: &Status) -> String {
     let text = match status.message() {
         "" => status.code().to_string(),
@@ -126,7 +133,7 @@ fn cause(status: &Status) -> String {
     };
     match status.code() {
         Code::Unimplemented | Code::Unknown | Code::Cancelled | Code::Internal => {
-            format!("{text} (is that `listen` of a name server, with TLS set as here?)")
+            format!("{text} (check that this is a name server's `listen` port and TLS matches)")
         }
         _ => text,
     }
@@ -140,7 +147,7 @@ mod tests {
     fn another_port_than_that_for_brokers_is_named_as_a_cause() {
         for status in [Status::unknown("transport error"), Status::unimplemented("")] {
             let text = cause(&status);
-            assert!(text.contains(" (is that `listen` of a name server"), "{text}");
+            assert!(text.contains(" (check that this is a name server's `listen` port"), "{text}");
             assert!(!text.starts_with(' '), "{text}");
         }
         assert_eq!(cause(&Status::unavailable("connection refused")), "connection refused");

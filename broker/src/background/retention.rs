@@ -1,21 +1,26 @@
-//! Deletes old messages: by age and by size, whole segments at a time. When a disk is nearly full, what
-//! every consumer group has consumed goes before its time.
+//! Retention: deletes old messages by age and by size, in whole segments. When a disk is nearly
+//! full, messages that all consumer groups have consumed are deleted early.
 //!
-//! The leader decides up to which log index messages go and proposes it; every replica then drops the
-//! index entries. The leader then marks the segments as expired in the manifest, and every node deletes
-//! their files. A segment's age comes from the time in its last entry. A message's
-//! age counts from when it came into its queue: a delayed one from its delivery, a dead letter from its
-//! dead-lettering.
+//! The leader chooses a log index and proposes a trim, and every replica drops the index entries
+//! before it. The leader then marks the segments as expired in the manifest, and every node deletes
+//! their files. A segment's age is based on the timestamp of its last entry. A message's age counts
+//! from when it was enqueued: from the due time for a delayed message, and from the dead-lettering
+//! for a dead letter.
 //!
-//! Invariants: nothing goes that a consumer holds, or that still waits for its time or its transaction; a
-//! reader that has opened a segment reads it to the end. What goes by age was also not held within one
-//! retention.
+//! A topic may have a shorter retention time, in which case its index entries are dropped before
+//! their segments. With tiered storage (`tiering`), segments that exceed the disk limits are
+//! uploaded instead of deleted.
 //!
-//! A topic may keep its messages for a shorter time: then its index entries go before their segments. With an object
-//! store (`tiering`), what is too much for the disks goes there instead.
+//! Pending delayed and half messages may wait for years, so they are relocated to the tail of the
+//! log, as are the messages of compacted topics. Any other message that is still needed keeps its
+//! segment for at most one more retention period.
 //!
-//! What waits is carried to the tail of the log, since it may wait for years, and so are the messages of compacted
-//! topics. For all else the segment waits, for one more retention at the most.
+//! # Invariants
+//!
+//! - In-flight messages are pinned, and are never deleted. Neither are pending delayed and half
+//!   messages.
+//! - A message is deleted by age only if it was not in flight during the last retention period.
+//! - A reader that has opened a segment can read it to the end.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -45,30 +50,34 @@ use crate::state::command::Carried;
 use crate::state::command::Carry;
 use crate::state::command::Command;
 
-/// Records that one command carries, and their bytes: limits how long one entry blocks others.
+/// The maximum number of records that one command relocates. Together with the byte limit, it
+/// bounds how long one entry blocks the applier.
 const CARRY_MAX: usize = CHANGES_MAX;
 const CARRY_BYTES_MAX: usize = 1 << 20;
-/// Bytes that are carried before segments are deleted: until then they are twice on the disk.
+/// The maximum number of bytes to relocate per round. They occupy the disk twice until the old
+/// segments are deleted.
 const CARRY_ROUND_BYTES_MAX: u64 = 256 << 20;
-/// Bytes that wait are counted again after this many times the time that it took.
+/// The size of pending messages is cached for this multiple of the time that it took to compute.
 const COUNTED_AGAIN_AFTER: u32 = 20;
 
-/// Time between two rounds while a disk is nearly full.
+/// The interval between rounds while a disk is nearly full.
 const URGENT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A message whose consumer failed is taken again within this time by a group that still has members.
+/// The time within which a consumer group with live members receives a failed consumer's message
+/// again. After that, the message counts as abandoned.
 const TAKEN_AGAIN_WITHIN: Duration = Duration::from_secs(30);
 
-/// What trimming a queue counts for, besides the cursors in it: it is searched, and up to 64 keys are deleted.
+/// The cost of trimming one queue, in changes and excluding its cursors: one search and up to 64
+/// key deletions.
 const QUEUE_CHANGES: usize = 10;
-/// Queues that one thread reads before a trim.
+/// The number of queues that one thread prefetches before a trim.
 const READ_TOGETHER: usize = 8;
-/// Trims of one round for topics that keep their messages for a shorter time.
+/// The maximum number of trims per round for topics with a shorter retention time.
 const EXPIRING_TRIMS_MAX: usize = 1000;
-/// Queues that are looked at while the state is locked.
+/// The maximum number of queues to scan while holding the state lock.
 const LOOKED_AT_MAX: usize = 500;
 
-/// Runs until `stop`.
+/// Runs retention rounds until `stop` is cancelled.
 pub(crate) async fn run(node: Node, stop: CancellationToken) {
     let (mut goes_on, mut waiting) = (false, Waiting::default());
     loop {
@@ -82,13 +91,14 @@ pub(crate) async fn run(node: Node, stop: CancellationToken) {
             expire_segments(&node).await;
         }
         if let Err(error) = node.raft.reclaim(disk::is_short(&node)).await {
-            tracing::warn!(error, "retention could not delete old segments");
+            tracing::warn!(error, "failed to delete expired segments");
         }
         node.raft.note_trouble("tier_to", node.raft.tier_failure().unwrap_or_default());
     }
 }
 
-/// Waits for the next round: not long while a disk is nearly full.
+/// Waits for the next round. The wait is short while a disk is nearly full, or if `goes_on` reports
+/// remaining work.
 pub(super) async fn next_round(node: &Node, goes_on: bool) {
     if goes_on && node.room.missing_bytes() == 0 {
         return;
@@ -102,7 +112,8 @@ pub(super) async fn next_round(node: &Node, goes_on: bool) {
     }
 }
 
-/// At the leader: proposes what goes, if anything does. Returns whether more can go as soon as that is deleted.
+/// Runs one retention round on the leader. Returns whether more can be deleted as soon as this
+/// round's segments are gone.
 async fn decide(node: &Node, waiting: &mut Waiting) -> bool {
     let now_ms = now_ms();
     let is_bounded = !node.config.retention.is_zero();
@@ -118,7 +129,8 @@ async fn decide(node: &Node, waiting: &mut Waiting) -> bool {
     };
     *waiting = counted;
     let Old { expired, before } = old;
-    // For want of room, what nobody comes for again goes soon: a group that vanished would fill the disk.
+    // When deleting for space, abandoned messages are unpinned early. Otherwise a consumer group
+    // that has disappeared would fill the disk.
     let abandoned_ms = now_ms.saturating_sub(TAKEN_AGAIN_WITHIN.as_millis() as u64);
     let held_since_ms = if before > expired { abandoned_ms.max(expired_ms) } else { expired_ms };
     let trim = |before_log_index, stored_before_ms| wire::Trim {
@@ -133,9 +145,10 @@ async fn decide(node: &Node, waiting: &mut Waiting) -> bool {
         before_log_index = in_use.unwrap_or(0);
     }
     if before_log_index > node.state.read().trimmed_before {
-        tracing::info!(before_log_index, "retention deletes older messages");
+        tracing::info!(before_log_index, "retention is deleting old messages");
         trim_queues(node, before_log_index, held_since_ms).await;
-        // Without a bound, what is known of messages goes with them.
+        // Without a time limit, records about messages, such as their IDs, expire with the
+        // messages.
         let stored_before_ms = match is_bounded {
             true => expired_ms,
             false => node.raft.look_up(move |store| stored_by_ms(store, before_log_index)).await,
@@ -146,7 +159,7 @@ async fn decide(node: &Node, waiting: &mut Waiting) -> bool {
         trim_before(node, before_log_index, trim).await;
     }
     for _ in 0..EXPIRING_TRIMS_MAX {
-        // Not what expires meanwhile: under steady load that would never end.
+        // Use the round's start time. Under steady load, using the current time would never finish.
         let expired = node.reading(move |node| has_expired_queues(node, now_ms)).await;
         let expired = expired == Some(true);
         if !expired || node.proposer.propose(&Command::Trim(trim(0, expired_ms))).await.is_err() {
@@ -156,8 +169,8 @@ async fn decide(node: &Node, waiting: &mut Waiting) -> bool {
     goes_on
 }
 
-/// Proposes for a few queues at a time that everything goes that came into them before this log index. That leaves next to
-/// nothing for [`trim_before`], which cannot divide what one entry stored to many queues.
+/// Trims the messages enqueued before `before_log_index`, a few queues at a time. This leaves
+/// little for [`trim_before`], which cannot split up a log entry that wrote to many queues.
 async fn trim_queues(node: &Node, before_log_index: u64, held_since_ms: u64) {
     let mut last = (0, 0, 0);
     loop {
@@ -171,7 +184,7 @@ async fn trim_queues(node: &Node, before_log_index: u64, held_since_ms: u64) {
             Command::TrimQueues(wire::TrimQueues { before_log_index, held_since_ms, queues });
         loop {
             match node.proposer.propose(&command).await {
-                // One command removes a limited number of deliveries: the next one continues.
+                // One command removes a limited number of deliveries, so repeat it.
                 Ok(CommandReply::Moved { .. }) => (),
                 Ok(_) => break,
                 Err(_) => return,
@@ -180,7 +193,8 @@ async fn trim_queues(node: &Node, before_log_index: u64, held_since_ms: u64) {
     }
 }
 
-/// Queues after `last` with messages from before this log index: as many as one command trims, and at least one. Moves `last` on.
+/// Returns the next queues after `last` that have messages enqueued before log index `before`, and
+/// advances `last`. Returns as many as one command can trim, but at least one if any remain.
 fn next_queues(node: &Node, before: u64, last: &mut (u64, u32, u32)) -> Vec<wire::QueueId> {
     let state = node.state.read();
     let (mut queues, mut changes) = (Vec::new(), 0);
@@ -195,29 +209,31 @@ fn next_queues(node: &Node, before: u64, last: &mut (u64, u32, u32)) -> Vec<wire
     queues
 }
 
-/// Proposes that everything goes that came into its queue before this log index, in steps.
+/// Trims all messages enqueued before `before_log_index`, in steps.
 async fn trim_before(node: &Node, before_log_index: u64, trim: impl Fn(u64) -> wire::Trim) {
     loop {
         let step = next_cut(node, before_log_index);
         let looks = state::looks_by_index(&node.state.read(), step);
         read_ahead(node, step, &looks).await;
         match node.proposer.propose(&Command::Trim(trim(step))).await {
-            // One command removes a limited number of deliveries and moved index entries: the next one continues.
+            // One command removes a limited number of deliveries and requeued entries, so repeat
+            // it.
             Ok(CommandReply::Moved { .. }) => continue,
             Ok(_) => (),
             Err(error) => {
-                tracing::debug!(%error, "retention will try again");
+                tracing::debug!(%error, "failed to propose a trim; retrying in the next round");
                 return;
             }
         }
-        // Not as far as decided: something is needed by now, and the next round decides again.
+        // If the trim stopped short, a message has been pinned since. The next round recomputes the
+        // limit.
         if step == before_log_index || node.state.read().trimmed_before < step {
             return;
         }
     }
 }
 
-/// Brings what a trim reads into memory. Everybody waits while it is applied, and the disk may be slow.
+/// Prefetches the keys that a trim will read, so that a slow disk does not stall the applier.
 async fn read_ahead(node: &Node, before: u64, looks: &[Look]) {
     let parts = looks.chunks(READ_TOGETHER).map(|part| {
         let part = part.to_vec();
@@ -226,21 +242,22 @@ async fn read_ahead(node: &Node, before: u64, looks: &[Look]) {
     join_all(parts).await;
 }
 
-/// How far one trim advances towards `before`: each queue that loses messages costs time in which nothing
-/// else is applied.
+/// Returns how far one trim may advance towards `before`. Each trimmed queue adds to the time for
+/// which the applier is blocked.
 fn next_cut(node: &Node, before: u64) -> u64 {
     let state = node.state.read();
-    // Earlier ones are empty: what was first in them has gone otherwise.
+    // Skip queues listed before the last trim: their first messages were removed in another way,
+    // and they are empty.
     let mut queues = state.older_than(before, (state.trimmed_before, 0, 0));
     let mut work = TrimWork::default();
     let next = queues.find(|(_, topic_id, _)| !work.add(&state, *topic_id));
     let step = next.map_or(before, |(index, ..)| index);
-    // One entry may have stored to more than that many.
+    // Always advance, even if a single entry wrote to more queues than the budget allows.
     step.max(state.trimmed_before + 1).min(before)
 }
 
-/// Whether messages are older at this time than their topic keeps them. Looks at as many queues as one trim does, which then
-/// finds in memory what it reads.
+/// Returns whether any queue has messages that exceed its topic's retention time at `time_ms`.
+/// Scans as many queues as one trim does, which also warms the cache for that trim.
 fn has_expired_queues(node: &Node, time_ms: u64) -> bool {
     let store = node.raft.store();
     let expired = Vec::from_iter(node.state.read().expired(time_ms));
@@ -252,21 +269,21 @@ fn has_expired_queues(node: &Node, time_ms: u64) -> bool {
     expired.take_while(|(topic_id, _)| work.add(&node.state.read(), *topic_id)).count() > 0
 }
 
-/// What may go: entries before these log indexes.
+/// The log indexes before which entries may be deleted.
 struct Old {
-    /// By age.
+    /// The cutoff by age alone.
     expired: u64,
-    /// By age or size, or for want of room on a disk.
+    /// The cutoff by age, size limit or low disk space, whichever is highest.
     before: u64,
 }
 
-/// Bytes of the messages that wait for their time or their transaction.
+/// The cached total size of pending delayed and half messages.
 #[derive(Clone, Copy, Default)]
 struct Waiting {
     bytes: u64,
-    /// Those of deleted topics that can still be restored, including compacted ones.
+    /// The size of pending and compacted messages in deleted topics that can still be restored.
     deleted_bytes: u64,
-    /// `None`: they were not counted yet.
+    /// The expiry of the cached sizes, or `None` if they have not been computed yet.
     valid_until: Option<time::Instant>,
 }
 
@@ -282,7 +299,7 @@ impl Waiting {
         }
         let (next_due_ms, mut bytes) = (node.state.read().next_due_ms, 0);
         state::timers_from(node.raft.store(), next_due_ms, |_, timer, entry| {
-            // Those of compacted topics are counted apart.
+            // Messages of compacted topics are counted separately.
             if timer.newest.is_none() && topic_ids.contains(&timer.topic_id) {
                 bytes += u64::from(entry.length);
             } else if timer.newest.is_none() && deleted_ids.contains(&timer.topic_id) {
@@ -295,17 +312,17 @@ impl Waiting {
     }
 }
 
-/// The segments that the manifest places on the disks, and how much of them is too much.
+/// The local segments according to the manifest, and the disk space that they use.
 pub(super) struct Usage {
     pub(super) local: Vec<SegmentRecord>,
-    /// Their bytes, including the open segment.
+    /// The total size of the local segments in bytes, including the open segment.
     pub(super) total: u64,
-    /// The bytes that a disk still lacks once the files of all other segments are deleted.
+    /// The number of bytes that a disk still lacks after all non-local segment files are deleted.
     pub(super) missing: u64,
 }
 
 impl Usage {
-    /// Reads the manifest from the segment with the entry at `index` on.
+    /// Reads the manifest, starting at the segment that contains log index `index`.
     pub(super) fn of(node: &Node, index: u64) -> Self {
         let mut local = Vec::new();
         node.raft.store().manifest().scan(index, |segment| {
@@ -318,14 +335,14 @@ impl Usage {
         Self { local, total, missing: node.room.missing_bytes().saturating_sub(reclaimable) }
     }
 
-    /// Accounts for a segment that leaves the disks.
+    /// Accounts for the removal of a segment from the local disks.
     pub(super) fn remove(&mut self, segment: &SegmentRecord) {
         self.total = self.total.saturating_sub(segment.bytes);
         self.missing = self.missing.saturating_sub(segment.bytes);
     }
 }
 
-/// Decides which segments go. Those that were sealed at `expired_ms` or earlier are too old.
+/// Computes the cutoffs for this round. Segments sealed at or before `expired_ms` are too old.
 fn old(node: &Node, expired_ms: Option<u64>, mut waiting: Waiting) -> (Old, Waiting) {
     let (config, manifest) = (&node.config, node.raft.store().manifest());
     let mut expired = 0;
@@ -335,14 +352,15 @@ fn old(node: &Node, expired_ms: Option<u64>, mut waiting: Waiting) -> (Old, Wait
         is_too_old || segment.state() == manifest::State::Expired
     });
     let mut old = Old { expired, before: expired };
-    // What is too much for the disks goes to the object store. When that fails and sends are refused, what was consumed
-    // is deleted.
+    // With tiered storage, excess segments are uploaded instead. Consumed messages are deleted
+    // early only if uploads fail and sends are being rejected.
     if tiering::is_on(node)
         && (node.raft.tier_write_failure().is_none() || node.room.takes_none().is_none())
     {
         return (old, waiting);
     }
-    // To delete a segment on the disks also deletes all in the object store, which are older, consumed or not.
+    // Deleting a local segment also deletes all remote segments, which are older, even if they are
+    // unconsumed. So the size limit does not apply.
     let is_tiered = tiering::is_on(node) || manifest.has_remote();
     let is_too_much =
         |total| !is_tiered && config.retention_bytes > 0 && total > config.retention_bytes;
@@ -359,7 +377,7 @@ fn old(node: &Node, expired_ms: Option<u64>, mut waiting: Waiting) -> (Old, Wait
     let consumed = if usage.missing > 0 { consumed_before(node) } else { 0 };
     for segment in std::mem::take(&mut usage.local) {
         let makes_room = usage.missing > 0 && segment.next_index <= consumed;
-        // Rewriting the kept records gains nothing if that is nearly all there is.
+        // Relocation frees almost nothing if the relocated records make up most of the log.
         let is_worth_it = segment.next_index <= kept_from || usage.total / 4 * 3 >= kept;
         if segment.next_index > expired
             && !(is_worth_it && (is_too_much(usage.total) || makes_room))
@@ -372,7 +390,8 @@ fn old(node: &Node, expired_ms: Option<u64>, mut waiting: Waiting) -> (Old, Wait
     (old, waiting)
 }
 
-/// The first log index before `before` of a record that is carried when its segment goes; `before` if no such record exists.
+/// Returns the first log index before `before` with a record that must be relocated before its
+/// segment is deleted, or `before` if there is none.
 fn first_kept(store: &StateStore, before: u64) -> u64 {
     let mut first = before;
     state::timers_in_log(store, 0..before, |timer| {
@@ -383,7 +402,7 @@ fn first_kept(store: &StateStore, before: u64) -> u64 {
     first
 }
 
-/// Bytes of the messages in compacted topics.
+/// Returns the total size of the messages in compacted topics.
 fn compacted_bytes(node: &Node) -> u64 {
     let topic_ids = Vec::from_iter(node.state.read().compacted.iter().copied());
     let bytes = node.state.find_all(&topic_ids, |state, topic_id| {
@@ -393,7 +412,7 @@ fn compacted_bytes(node: &Node) -> u64 {
     bytes.into_iter().sum()
 }
 
-/// When all messages before this log index had been stored, in milliseconds since 1970.
+/// Returns the Unix time in milliseconds by which all segments before `log_index` were sealed.
 fn stored_by_ms(store: &StateStore, log_index: u64) -> u64 {
     let mut time_ms = 0;
     store.manifest().scan(0, |segment| {
@@ -404,16 +423,16 @@ fn stored_by_ms(store: &StateStore, log_index: u64) -> u64 {
     time_ms
 }
 
-/// Log index before which every message was consumed by all groups that read its topic. What no group
-/// reads counts as not consumed, and so do messages of lite topics.
+/// Returns the log index before which every message has been consumed by all consumer groups of its
+/// topic. Messages in lite topics, and in topics without a consumer group, count as unconsumed.
 fn consumed_before(node: &Node) -> u64 {
-    // Read before the state is, which may know later messages.
+    // Read the applied index before the state, which may already include later messages.
     let before = node.raft.applied().position.map_or(0, |applied| applied.index + 1);
     first_enqueued(node, before, |topic_id, queue_id| unread(node, topic_id, queue_id))
 }
 
-/// The lowest log index at which certain messages came into their queues, at most `before`. `find` gives the offsets of
-/// these messages by topic id and queue id.
+/// Returns the lowest log index that enqueued one of the selected messages, capped at `before`.
+/// `find` selects an offset range for each topic ID and queue ID.
 fn first_enqueued(
     node: &Node,
     mut before: u64,
@@ -432,7 +451,8 @@ fn first_enqueued(
     }
 }
 
-/// The offsets of a queue from the first one on that not every group has consumed.
+/// Returns the offsets of a queue, starting at the first one that some consumer group has not
+/// consumed.
 fn unread(node: &Node, topic_id: u32, queue_id: u32) -> Option<Range<u64>> {
     let state = node.state.read();
     let queue = state.topics.get(&topic_id)?.queue(queue_id)?;
@@ -442,8 +462,9 @@ fn unread(node: &Node, topic_id: u32, queue_id: u32) -> Option<Range<u64>> {
     (next < queue.max).then_some(next..queue.max)
 }
 
-/// Rewrites the timer records that lie in these entries, up to `bytes_max`; of compacted topics only
-/// `with_compacted`. Returns whether there may be more.
+/// Relocates up to `bytes_max` bytes of timer records from `entries` to the tail of the log.
+/// Includes compacted topics only if `with_compacted` is set. Returns whether more records may
+/// remain.
 pub(super) async fn carry(
     node: &Node,
     mut entries: Range<u64>,
@@ -457,7 +478,7 @@ pub(super) async fn carry(
         let find = move |node: &Node| to_carry(node, rest, has_room, with_compacted);
         let Some(timers) = node.reading(find).await else { return false };
         if let Some((_, last)) = timers.last() {
-            // What stays before it is not looked at again.
+            // Do not rescan the records before this index that were not relocated.
             entries.start = last.index;
         }
         let places = timers.iter().map(|(_, place)| *place).collect();
@@ -469,8 +490,8 @@ pub(super) async fn carry(
                     !node.state.read().topics.contains_key(&record.topic_id)
                 })
             };
-            // The segment of an unreadable record stays until a repair or an operator has dealt with it. That of a deleted
-            // topic does not hold up retention.
+            // An unreadable record keeps its segment until it is repaired or an admin intervenes,
+            // unless its topic is deleted.
             let record = record.ok().or_else(|| is_deleted().then(Default::default))?;
             Some(Carried { timer, record, record_offset: 0 })
         });
@@ -483,14 +504,14 @@ pub(super) async fn carry(
             .increment(records.len() as u64);
         let command = Command::Carry(Carry { records });
         if let Err(error) = node.proposer.propose(&command).await {
-            tracing::debug!(%error, "what waits is carried in the next round");
+            tracing::debug!(%error, "failed to relocate records; retrying in the next round");
             return false;
         }
     }
 }
 
-/// The first timers in these entries, as many as one command carries, and where their records are. Without room, only
-/// those that come before the first record that has to be rewritten.
+/// Returns the first timers in `entries` with their record locations, as many as one command can
+/// relocate. Without `has_room`, stops at the first record that would have to be copied.
 fn to_carry(
     node: &Node,
     entries: Range<u64>,
@@ -512,11 +533,11 @@ fn to_carry(
         }
         true
     });
-    // A deleted topic gives up its records when retention must make room.
+    // When retention needs disk space, the records of deleted topics are dropped.
     let keeps_deleted = !with_compacted || node.room.missing_bytes() == 0;
     let state = node.state.read();
     let without_gone = |(timer, topic_id, place): (wire::Timer, u32, RecordPlace)| {
-        // `apply` removes the timer when its topic is gone: the record need not be rewritten.
+        // If the topic is gone, the applier removes the timer, so the record need not be copied.
         let topic =
             if keeps_deleted { state.kept_topic(topic_id) } else { state.topics.get(&topic_id) };
         let length = if topic.is_some() { place.length } else { 0 };
@@ -526,8 +547,8 @@ fn to_carry(
     timers.take_while(|(_, place)| has_room || place.length == 0).collect()
 }
 
-/// The first log index up to `old` from which on messages stay: what waits, and what a group holds or held at
-/// `since_ms` or later.
+/// Returns the first log index that must be retained, capped at `old`. It protects timer records,
+/// and messages that were in flight at `since_ms` or later.
 fn oldest_in_use(node: &Node, old: u64, since_ms: u64) -> u64 {
     let cut = first_kept(node.raft.store(), old);
     let cut = first_enqueued(node, cut, |topic_id, queue_id| {
@@ -539,8 +560,9 @@ fn oldest_in_use(node: &Node, old: u64, since_ms: u64) -> u64 {
     cut
 }
 
-/// The first message of a queue that a group holds, or held at `since_ms`. The state is unlocked between steps: if
-/// somebody receives an earlier message meanwhile, `apply` sees it and does not trim.
+/// Returns the first offset in a queue that is pinned, meaning in flight at `since_ms` or later.
+/// Releases the state lock between steps; if an earlier message is delivered concurrently, the
+/// applier detects that and skips the trim.
 fn first_held(node: &Node, topic_id: u32, queue_id: u32, since_ms: u64) -> Option<u64> {
     let groups = Vec::from_iter(node.state.read().consumptions.ids_of_topic(topic_id));
     groups.into_iter().filter_map(|ids| first_held_by(node, ids, queue_id, since_ms)).min()
@@ -564,11 +586,11 @@ fn first_held_by(node: &Node, ids: (u32, u32), queue_id: u32, since_ms: u64) -> 
     }
 }
 
-/// Marks the segments as expired that were trimmed, and of which no record is in a queue any more.
+/// Marks trimmed segments as expired once no queue refers to any of their records.
 ///
-/// A record that was moved into a queue later keeps its segment, and nothing else: what came into its queue
-/// when the record did is trimmed all the same. Otherwise each record moved over a cut would move the cut
-/// back over others, and where messages are delayed all the time nothing would ever go.
+/// A requeued record keeps only its segment; the other messages in that segment are still trimmed.
+/// Otherwise each requeued record would pull the cutoff back past other messages, and a steady
+/// stream of delayed messages would stop retention entirely.
 async fn expire_segments(node: &Node) {
     let find = |node: &Node| {
         let (store, manifest) = (node.raft.store(), node.raft.store().manifest());
@@ -579,7 +601,7 @@ async fn expire_segments(node: &Node) {
     let Some(expire_before) = node.reading(find).await.flatten() else { return };
     let update = wire::UpdateManifest { expire_before, ..Default::default() };
     if let Err(error) = node.proposer.propose(&Command::UpdateManifest(update)).await {
-        tracing::debug!(%error, "retention will try again");
+        tracing::debug!(%error, "failed to expire segments; retrying in the next round");
     }
 }
 
@@ -605,7 +627,7 @@ mod tests {
             let name = name.to_owned();
             Command::CreateGroup(wire::CreateGroup { name, max_attempts: 2, ..Default::default() })
         };
-        // The second one receives none of the messages.
+        // The second consumer group never receives a message.
         let idle = wire::Subscribe { group_id: 2, topic_id: 1, ..Default::default() };
         let send = |number: u8| {
             let (message_id, record) = (vec![number].into(), vec![number; 50 << 10].into());
@@ -621,13 +643,13 @@ mod tests {
         hand_out(&node, 4..5, "", now_ms()).await;
         decide(&node, &mut Waiting::default()).await;
         let first = node.state.read().topics[&1].queues[0].min;
-        assert_eq!(first, 4, "a member that lives would take the next one again");
+        assert_eq!(first, 4, "a live consumer could still receive offset 4 again");
         let term = node.leading_term().unwrap();
         for group_id in [1, 2] {
             let state = node.state.read();
             let consumption = state.consumptions.get(&(group_id, 1)).unwrap();
             assert_eq!(consumption.expired_count(term), 4, "group {group_id} never consumed them");
-            assert_eq!(consumption.expired_count(term + 1), 0, "a restart applies entries again");
+            assert_eq!(consumption.expired_count(term + 1), 0, "a restart reapplies entries");
         }
         raft.shutdown().await;
     }

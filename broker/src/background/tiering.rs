@@ -1,14 +1,16 @@
-//! Tiered storage: moves old messages from the disks of the nodes to the object store (`tier_to`).
+//! Tiered storage: moves old segments from the local disks to the object store (`tier_to`).
 //!
-//! The leader uploads sealed segments, the oldest first, and marks each as remote in the manifest. Every node then
-//! deletes its own file, and reads the entries from the store. A recovered group also copies the objects of the old group
-//! into its own folder.
-//! What still waits for its time or its transaction is carried to the tail of the log first, as a rule: it needs no
-//! store then. Messages of compacted topics are not: they stay in the store until retention carries them.
+//! The leader uploads sealed segments, oldest first, and marks each as remote in the manifest.
+//! Every node then deletes its local file and reads the entries from the object store. A recovered
+//! broker group also copies the old group's objects into its own folder.
 //!
-//! The leader also deletes there what retention has deleted, and what earlier leaders left behind.
+//! Before an upload, pending delayed and half messages are normally relocated to the tail of the
+//! log, so that their delivery does not depend on the object store. Messages of compacted topics
+//! stay in the object store until retention relocates them.
 //!
-//! Not here: copying, reading and deleting (`raft-store`).
+//! The leader also deletes the objects of expired segments, and orphans left by previous leaders.
+//!
+//! The `raft-store` crate implements the uploads, reads and deletions.
 
 use std::time::Duration;
 
@@ -24,20 +26,20 @@ use crate::log::clock::now_ms;
 use crate::node::Node;
 use crate::state::command::Command;
 
-/// The most segments whose objects one round deletes.
+/// The maximum number of segments whose objects are deleted in one round.
 const DELETED_MAX: usize = 1000;
-/// Of a segment at most this part is carried, and the rest waits in the store. Otherwise what waits could fill the log,
-/// and would be rewritten all the time.
+/// Limits relocation before an upload to this fraction (1/n) of the segment; the rest stays in the
+/// object store. Otherwise pending messages could fill the log and be rewritten continuously.
 const CARRIED_PART: u64 = 4;
-/// How often a leader looks for objects that the group does not use. To list all objects costs money, too.
+/// The interval between scans for orphaned objects. It is long because listing objects costs money.
 const ORPHANS_INTERVAL: Duration = Duration::from_secs(86_400);
 
-/// Whether old messages go to the object store.
+/// Returns whether tiered storage is configured.
 pub(super) fn is_on(node: &Node) -> bool {
     node.config.tier_to.is_some()
 }
 
-/// Runs until `stop`.
+/// Runs tiering rounds until `stop` is cancelled.
 pub(crate) async fn run(node: Node, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => (),
@@ -46,7 +48,6 @@ pub(crate) async fn run(node: Node, stop: CancellationToken) {
 }
 
 async fn rounds(node: &Node) {
-    // When this leader last looked for orphans.
     let mut searched: Option<Instant> = None;
     let mut cursor = 0;
     loop {
@@ -58,14 +59,15 @@ async fn rounds(node: &Node) {
         }
         for done in [move_old(node, &mut cursor).await, delete_expired(node).await] {
             if let Err(error) = done {
-                tracing::warn!(error, "could not move old messages to the object store yet");
+                tracing::warn!(error, "failed to update tiered storage; retrying in the next round");
             }
         }
-        // After `move_old`, which writes again what the last leader had not finished.
+        // Scan only after `move_old`, which redoes the uploads that the previous leader did not
+        // finish.
         if searched.is_none_or(|searched| searched.elapsed() >= ORPHANS_INTERVAL) {
             searched = Some(Instant::now());
             if let Err(error) = node.raft.delete_orphans().await {
-                tracing::warn!(%error, "could not delete unused objects: the next try is tomorrow");
+                tracing::warn!(%error, "failed to delete orphaned objects; retrying in 24 hours");
             }
         }
     }
@@ -98,16 +100,19 @@ async fn move_old(node: &Node, cursor: &mut u64) -> Result<(), String> {
     Ok(())
 }
 
-/// Tells operators that the folder of an older group must stay, until `count` is 0.
+/// Sets a node warning that an older broker group's folder is still needed. Clears it when `count`
+/// is 0.
 fn report_inherited(node: &Node, count: usize) {
     let text = format!(
-        "{count} segments are still being copied from an older group's folder in tier_to: keep that folder"
+        "{count} segments are still being copied from an older group's folder in tier_to; keep \
+         that folder"
     );
     node.raft.note_trouble("inherited", if count > 0 { text } else { String::new() });
 }
 
-/// Returns the first index from `from` on that is not in this group's objects, and the segments to upload now: those
-/// that are old enough, for which the disks have no room, or that are in another group's objects.
+/// Returns the first log index at or after `from` that this broker group has not uploaded, and the
+/// segments to upload now. A segment is due if it is old enough, if the disks are over their limit,
+/// or if its objects belong to another group.
 fn due(node: &Node, from: u64) -> (u64, Vec<SegmentRecord>) {
     let (config, manifest) = (&node.config, node.raft.store().manifest());
     let mut first = node.raft.applied().open_segment.first_index;

@@ -1,8 +1,10 @@
-//! The leader's clockwork: proposes that what is due happens, when it is due.
+//! The timer task: the leader proposes a `Fire` command when a delayed message or a transaction
+//! check is due.
 //!
-//! Invariant: never early. What fires is decided by the time in the log, which this only waits for.
+//! Timers never fire early. The timestamp of the log entry determines which timers fire; this task
+//! only waits for that time.
 //!
-//! Not here: what happens then (`state::apply`), asking producers (`transaction`).
+//! `state::apply` fires the timers, and `produce::transaction` sends the checks to producers.
 
 use std::time::Duration;
 
@@ -18,16 +20,17 @@ use crate::state::Fired;
 use crate::state::command::CHANGES_MAX;
 use crate::state::command::Command;
 
-/// Longest time between two looks at the clock.
+/// The maximum time between two clock checks.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// Timers of one command, as long as that is enough: it shares its entry with others.
+/// The usual number of timers per command. It is small, so that the command can share a log entry.
 const FIRE_FEW: u32 = 50;
-/// Timers of one command when the last one left some: limits how long one entry blocks others.
+/// The number of timers per command when the previous command left a backlog. Bounds how long one
+/// entry blocks the applier.
 const FIRE_MAX: u32 = CHANGES_MAX as u32;
-/// Pause after a failure, as when leadership was lost on the way.
+/// The pause after a failed proposal, for example after a loss of leadership.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Runs until `stop`.
+/// Fires timers until `stop` is cancelled.
 pub(crate) async fn run(node: Node, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => (),
@@ -55,7 +58,7 @@ async fn tick(node: &Node) {
         match fire(node, now_ms, count).await {
             Ok(fired) => note(node, fired),
             Err(error) => {
-                tracing::debug!(%error, "what is due will be tried again");
+                tracing::debug!(%error, "failed to fire timers; retrying");
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
@@ -66,8 +69,8 @@ async fn sleep_until_due(next_due_ms: u64, now_ms: u64) {
     tokio::time::sleep(pause(next_due_ms, now_ms)).await;
 }
 
-/// Time until the next look. It is short because `sleep` does not follow the leader's time: its clock pauses while the
-/// machine is suspended, and ignores changes of the wall clock.
+/// Returns the time to sleep before the next check. It is capped because `sleep` can drift from the
+/// log clock: it pauses while the machine is suspended, and ignores wall clock changes.
 fn pause(next_due_ms: u64, now_ms: u64) -> Duration {
     Duration::from_millis(next_due_ms - now_ms).min(LOOK_INTERVAL)
 }
@@ -86,7 +89,7 @@ async fn fire(node: &Node, until_ms: u64, count: u32) -> Result<Fired, Failure> 
     match node.proposer.propose(&command).await? {
         CommandReply::Fired(fired) => Ok(fired),
         CommandReply::Rejected(rejection) => Err(rejection.into()),
-        other => panic!("a fire was answered with {other:?}"),
+        other => panic!("unexpected reply to a timer command: {other:?}"),
     }
 }
 

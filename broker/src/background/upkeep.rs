@@ -1,6 +1,11 @@
-//! What the leader does automatically about deliveries whose time ran out: keep them for an owner that
-//! lives, move exhausted ones to the dead letters, wake somebody for the rest. It also commits the offsets that
-//! came with pulls, and purges deleted topics when their grace period has ended.
+//! The leader's handling of deliveries whose invisible time is ending.
+//!
+//! The leader renews a delivery whose owner (the client that received it with automatic renewal) is
+//! alive, dead-letters a message that has no attempts left, and wakes long polls for the rest. It
+//! renews only confirmed deliveries, which are known to have reached their client.
+//!
+//! This task also commits the offsets reported by pulls, cleans up stale clients and subscriptions,
+//! and purges deleted topics after their grace period.
 
 use std::collections::HashMap;
 use std::collections::HashSet;
@@ -30,41 +35,45 @@ use crate::state::UNDELETE_WITHIN_MS;
 use crate::state::command::Command;
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
-/// When the time between two looks is longer than this, the process stood still.
+/// A poll interval that takes longer than this indicates that the process was paused.
 const STOOD_STILL_FROM: Duration = Duration::from_secs(5);
-/// Deliveries of each kind dealt with in one look, so that a flood does not block others. Twice as many are renewed:
-/// those whose time is nearly over, and those whose time was over before they were renewed.
+/// The maximum number of deliveries per action in one scan, so that a flood does not block other
+/// work. Renewals get twice this limit, to cover both expiring and overdue deliveries.
 const DUE_MAX: usize = 1024;
-/// Deliveries in one command that renews them.
+/// The maximum number of deliveries in one `Renew` command.
 const RENEWED_MAX: usize = 256;
-/// How long after its time a message that an owner held is left to the owner.
+/// The time for which a message stays reserved for its owner after its invisible time has ended.
 const OWNER_GRACE_MS: u64 = 2_000;
-/// What a consumer that lives may lose is due for less time than this.
+/// The age of expired deliveries that every scan covers. Any delivery that a live consumer could
+/// lose is within this window.
 const LATELY_MS: u64 = RENEW_BEFORE_MS + 2 * OWNER_GRACE_MS;
-/// Time between two looks at consumers whose messages are due for longer. Nobody comes for them, in very many groups perhaps.
+/// The minimum interval between full scans, which include long-expired deliveries. These have no
+/// consumer, and may exist in very many consumer groups.
 const OLD_INTERVAL_MS: u64 = 1_000;
-/// And this many times as long as the last such look took.
+/// The minimum interval between full scans, as a multiple of the duration of the last one.
 const OLD_AGAIN_AFTER: u64 = 20;
-/// Time between two looks for deliveries to renew. Each look passes over all that a dead client left behind.
+/// The interval between scans for deliveries to renew. Each scan has to skip all deliveries left by
+/// dead clients.
 const RENEWALS_INTERVAL_MS: u64 = 1_000;
-/// Groups and topics that are looked at before others have their turn on this thread.
+/// The number of (consumer group, topic) pairs to scan before yielding to other tasks.
 const LOOKS_TOGETHER: usize = 64;
-/// How long a delivery waits for its first renewal: most are consumed before, and cost no entry in the log.
+/// The delay before the first renewal of a confirmed delivery. Most messages are acknowledged
+/// sooner, and need no renewal in the log.
 const ARRIVED_FOR: Duration = Duration::from_secs(1);
-/// Deliveries renewed in one look since they have arrived.
+/// The maximum number of first renewals in one scan.
 const ARRIVED_MAX: usize = 256;
-/// Time between two clean-ups of what is remembered about clients and deliveries.
+/// The interval between cleanups of stale client and delivery records.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
-/// How long messages are held back for a filter with which nobody receives: a waiting receive takes
-/// 20 s at the most, and a consumer at work may take a while to come back.
+/// The time for which messages are deferred for a filter that no consumer uses. A long poll lasts
+/// up to 20 s, and a busy consumer may need a while to poll again.
 const SUBSCRIBED_FOR: Duration = Duration::from_secs(120);
-/// A message is not kept for its owner for longer than this.
+/// The maximum time for which a delivery is renewed for its owner.
 const RENEWED_FOR_MS: u64 = 3 * 3_600_000;
-/// How long receives are woken for a message that came back. Afterwards none that waits wants it; each also looks by
-/// itself every second.
+/// The time for which long polls are woken for a message that has become visible again. After that,
+/// no waiting poll wants it; each also rechecks on its own every second.
 const WOKEN_FOR_MS: u64 = OWNER_GRACE_MS + 1_000;
 
-/// Runs until `stop`.
+/// Runs the redelivery and cleanup loops until `stop` is cancelled.
 pub(crate) async fn run(node: Node, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => (),
@@ -90,20 +99,22 @@ async fn run_deliveries(node: &Node) {
     }
 }
 
-/// Before this node hands leadership over, renews what arrived lately: later leaders would not know that it did.
+/// Renews recently confirmed deliveries before a leadership transfer, because the next leader would
+/// not know that they were confirmed.
 async fn renew_before_hand_overs(node: &Node) {
     let mut hand_overs = node.raft.hand_overs();
     while let Some(_waits) = hand_overs.recv().await {
         let take = |node: &Node| node.lanes.take_arrived(&node.state, Duration::ZERO, usize::MAX);
         let arrived = node.reading(take).await.unwrap_or_default();
-        // Also what was delivered in this millisecond counts as renewed.
+        // Add 1 ms, so that a message delivered in this millisecond also counts as renewed.
         let visible_at_ms = clock::not_before(node.state.read().time_ms) + RENEWAL_MS + 1;
         renew(node, &arrived, visible_at_ms, &[]).await;
         commit_pulled(node).await;
     }
 }
 
-/// Renews and abandons deliveries, with commands that take turns with those of clients. Returns whether all were applied.
+/// Renews `receipts` and releases `abandoned`, in small commands that interleave with client
+/// commands. Returns whether all were applied.
 async fn renew(
     node: &Node,
     receipts: &[wire::Receipt],
@@ -136,10 +147,11 @@ async fn sweep(node: &Node) {
             }
             let (_, since) = leading;
             report_messages_out(node, &mut counted).await;
-            // There may be very many lanes and deliveries: not on a thread that serves clients.
+            // There may be very many dispatchers and deliveries, so keep this off the async worker
+            // threads.
             let unused = node.reading(move |node| forget_ended(node, term)).await;
             for unsubscribe in unused.unwrap_or_default() {
-                // Otherwise the next sweep does it.
+                // On failure, the next sweep retries.
                 let _ = node.proposer.propose(&Command::Unsubscribe(unsubscribe)).await;
             }
             lite_topics::sweep(node, since.elapsed()).await;
@@ -158,7 +170,7 @@ async fn purge_topics(node: &Node, now_ms: u64) {
         let Some(topic) = expired else { return };
         let purge = Command::PurgeTopic(wire::PurgeTopic { topic_id: topic.id });
         if node.proposer.propose(&purge).await.is_err() {
-            // The next sweep does it.
+            // The next sweep retries.
             return;
         }
         tracing::info!(
@@ -168,29 +180,29 @@ async fn purge_topics(node: &Node, now_ms: u64) {
     }
 }
 
-/// When to look again for what is not looked for each time, in milliseconds since 1970.
+/// The times of the next infrequent scans, as Unix time in milliseconds.
 #[derive(Default)]
 struct NextLooks {
-    /// Deliveries that are due for long.
+    /// The next scan that includes long-expired deliveries.
     old_ms: u64,
-    /// Deliveries to renew.
+    /// The next scan for deliveries to renew.
     renewals_ms: u64,
 }
 
-/// Actions for deliveries that are due.
+/// The actions that one scan has collected.
 #[derive(Default)]
 struct Due {
     renew: Vec<wire::Receipt>,
-    /// The client that they were kept for is gone.
+    /// Deliveries whose owner is gone.
     abandoned: Vec<wire::Receipt>,
     exhausted: Vec<wire::Receipt>,
     wake: Vec<(u32, u32)>,
-    /// Topic id and queue id.
+    /// The lite topics whose long polls to wake, as (topic ID, queue ID).
     wake_lite: Vec<(u32, u32)>,
 }
 
-/// Adds the messages that this node delivered since the last report to the totals of the group, which already include
-/// the first `counted`. When a leader crashes, those of its last seconds are missing.
+/// Adds the messages that this node has delivered since the last report to the replicated total.
+/// `counted` is the number already reported. A leader crash loses the count of its last seconds.
 async fn report_messages_out(node: &Node, counted: &mut u64) {
     let given = node.traffic.given();
     let messages_out = given - *counted;
@@ -200,22 +212,22 @@ async fn report_messages_out(node: &Node, counted: &mut u64) {
     }
 }
 
-/// Forgets what has ended. Returns subscriptions that no consumer has used lately: they must go, so that their messages are
-/// not held back forever.
+/// Drops stale dispatcher state. Returns the subscriptions that no consumer has used recently; they
+/// must be removed, so that their messages are not deferred forever.
 fn forget_ended(node: &Node, term: u64) -> Vec<wire::Unsubscribe> {
     let subscribed = node.state.find_all(&node.state.consumed(), |state, ids| {
         let subscriptions = &state.consumptions.get(ids)?.subscriptions;
         Some((*ids, subscriptions.len(), subscriptions.iter().map(long_bytes).sum::<usize>()))
     });
     node.lanes.filter_bytes.store(subscribed.iter().map(|it| it.2).sum(), Ordering::Relaxed);
-    // Also those from before this leadership: they may take all the room that a group has for filters.
+    // Include filters from previous terms, because they may use up a consumer group's filter limit.
     for (ids, ..) in subscribed.into_iter().filter(|(_, count, _)| *count > 1) {
         node.lanes.lane(term, ids).note_filters(&node.state, ids);
     }
     let mut unused = Vec::new();
     for (ids, lane) in node.lanes.used(term) {
         if node.state.read().consumptions.get(&ids).is_none() {
-            // A receive that waits there looks again within a second.
+            // A long poll that waits on this dispatcher rechecks within a second.
             node.lanes.forget(ids);
             continue;
         }
@@ -230,9 +242,10 @@ fn forget_ended(node: &Node, term: u64) -> Vec<wire::Unsubscribe> {
     unused
 }
 
-/// Returns whether there is more that cannot wait: clients that live must keep what they work on.
+/// Runs one scan and executes the resulting actions. Returns whether urgent work remains, in which
+/// case the caller must not sleep: live clients must not lose their messages.
 async fn process_due(node: &Node, term: u64, next: &mut NextLooks) -> bool {
-    // From now on: see `Clients::is_alive`.
+    // Start this term's collection of client lists, which `Clients::is_alive` depends on.
     node.clients.told_since(term);
     let now_ms = clock::not_before(node.state.read().time_ms);
     let mut due = Due::default();
@@ -259,15 +272,15 @@ async fn process_due(node: &Node, term: u64, next: &mut NextLooks) -> bool {
         node.lanes.wake_lane(ids);
     }
     node.lanes.wake_lite(&node.state, &due.wake_lite);
-    // Their renewal tells later leaders that they arrived.
+    // A renewal in the log shows later leaders that the delivery was confirmed.
     let arrived = node.lanes.take_arrived(&node.state, ARRIVED_FOR, ARRIVED_MAX);
     let has_more_arrived = arrived.len() >= ARRIVED_MAX;
     due.renew.extend(arrived);
-    // What is not renewed now is looked at again.
+    // If a renewal fails, a later scan finds the delivery again.
     let is_done = renew(node, &due.renew, now_ms + RENEWAL_MS, &due.abandoned).await;
     let is_full = has_more_arrived || due.renew.len().max(due.abandoned.len()) >= DUE_MAX;
     let mut more = is_done && is_full;
-    // Each entry that is applied frees some of what was forgotten: one is written even when it renews nothing.
+    // Each applied entry collects some garbage, so propose an empty renewal while any remains.
     if node.state.read().has_forgotten() {
         more |= node.proposer.propose(&Command::Renew(wire::Renew::default())).await.is_ok();
     }
@@ -286,14 +299,14 @@ async fn process_due(node: &Node, term: u64, next: &mut NextLooks) -> bool {
     more
 }
 
-/// Adds what is to be done in one consumption, each kind within its own limit.
+/// Collects the actions for one consumer group and topic, within the limit for each action.
 fn collect(node: &Node, term: u64, ids: (u32, u32), now_ms: u64, due: &mut Due) {
     collect_overdue(node, term, ids, now_ms, due);
     let state = node.state.read();
     let Some(consumption) = state.consumptions.get(&ids) else { return };
     let max_attempts = state.groups.get(&ids.0).map_or(u32::MAX, |group| group.max_attempts);
     let past = (0, 0, 0)..(now_ms + 1, 0, 0);
-    // Stale places, which a reset left in the index, count towards the limit: they are removed soon.
+    // Stale index entries left by an offset reset count towards the limit. They are removed soon.
     let exhausted = consumption.free(max_attempts.., past.clone());
     let exhausted = exhausted.take(DUE_MAX.saturating_sub(due.exhausted.len()));
     due.exhausted.extend(exhausted.filter_map(|(_, queue_id, offset)| {
@@ -308,13 +321,14 @@ fn collect(node: &Node, term: u64, ids: (u32, u32), now_ms: u64, due: &mut Due) 
     }
 }
 
-/// The grace of an owner is over for deliveries whose time ends before this one.
+/// Returns the time before which a delivery must have expired for its owner's grace period to be
+/// over.
 fn grace_over_ms(now_ms: u64) -> u64 {
     (now_ms + 1).saturating_sub(OWNER_GRACE_MS)
 }
 
-/// Adds deliveries of living clients whose time is nearly over. They do not wait for what others left behind, of which there
-/// may be very much.
+/// Collects the deliveries of live clients that are about to expire. They are scanned separately,
+/// so that a large backlog from dead clients cannot delay them.
 fn collect_renewals(node: &Node, term: u64, ids: (u32, u32), now_ms: u64, due: &mut Due) {
     let soon = grace_over_ms(now_ms)..now_ms + RENEW_BEFORE_MS + 1;
     each_owned(node, term, ids, now_ms, soon, |receipt, is_kept| {
@@ -326,7 +340,8 @@ fn collect_renewals(node: &Node, term: u64, ids: (u32, u32), now_ms: u64, due: &
     });
 }
 
-/// Adds deliveries that were kept for a client and whose time is over: to be renewed if it lives, and abandoned if it is gone.
+/// Collects owned deliveries whose grace period is over. They are renewed if the owner is alive,
+/// and abandoned otherwise.
 fn collect_overdue(node: &Node, term: u64, ids: (u32, u32), now_ms: u64, due: &mut Due) {
     each_owned(node, term, ids, now_ms, 0..grace_over_ms(now_ms), |receipt, is_kept| {
         let has_room = due.renew.len() < 2 * DUE_MAX && due.abandoned.len() < DUE_MAX;
@@ -338,8 +353,8 @@ fn collect_overdue(node: &Node, term: u64, ids: (u32, u32), now_ms: u64, due: &m
     });
 }
 
-/// Calls `add` with each delivery that is kept for a client and whose time ends in `times`, and with whether the client is
-/// to keep it, until it says `false`.
+/// Calls `add` for each owned delivery that expires within `times`, with a flag for whether to
+/// renew it. Stops when `add` returns `false`.
 fn each_owned(
     node: &Node,
     term: u64,
@@ -353,16 +368,16 @@ fn each_owned(
     'steps: loop {
         let state = node.state.read();
         let Some(consumption) = state.consumptions.get(&ids) else { return };
-        // Asked once for each client, who may hold thousands.
+        // Cache liveness per client, because one client may own thousands of deliveries.
         let mut alive: HashMap<&str, bool> = HashMap::new();
         for place in consumption.owned.range(from..(times.end, 0, 0)) {
             let (visible_at_ms, queue_id, offset) = *place;
-            // Otherwise it is stale: a reset left it in the index, perhaps with very many others.
+            // Skip stale index entries. An offset reset may leave very many of them.
             if let Some((record, receipt)) = delivery(consumption, ids, queue_id, offset) {
                 let owner = record.client_id().map_or("", |client_id| client_id);
                 let is_kept = now_ms.saturating_sub(record.delivered_ms) < RENEWED_FOR_MS
                     && *alive.entry(owner).or_insert_with(|| node.clients.is_alive(owner))
-                    // An earlier leader renewed it, and knew that it had arrived.
+                    // An earlier renewal proves that a previous leader confirmed the delivery.
                     && (record.is_renewed() || lane.is_confirmed(&receipt));
                 if !add(receipt, is_kept) {
                     return;
@@ -377,7 +392,7 @@ fn each_owned(
     }
 }
 
-/// The record of a delivery, and what names it.
+/// Returns the in-flight record and the receipt of a delivery.
 fn delivery(
     consumption: &Consumption,
     (group_id, topic_id): (u32, u32),
@@ -394,7 +409,7 @@ pub(crate) mod tests {
     use super::*;
     use crate::broker::assemble_alone;
 
-    /// Hands out messages of topic 1 to a client of group 1. Returns the receipt of the last one.
+    /// Delivers messages of topic 1 to a client of consumer group 1. Returns the last receipt.
     pub(crate) async fn hand_out(
         node: &Node,
         offsets: Range<u64>,
@@ -424,7 +439,7 @@ pub(crate) mod tests {
         wire::Receipt { group_id: 1, topic_id: 1, queue_id, offset, nonce }
     }
 
-    /// Creates topic 1 and consumer group 1. Returns the term in which the node leads.
+    /// Creates topic 1 and consumer group 1. Returns the leader's term.
     async fn create(node: &Node, max_attempts: u32) -> u64 {
         let term = node.until_leading().await;
         let (topic, group) = ("t".to_owned(), "g".to_owned());
@@ -462,7 +477,7 @@ pub(crate) mod tests {
         hand_out(&node, 0..DUE_MAX as u64 + 1, "", 1).await;
         let mut next = NextLooks::default();
         process_due(&node, term, &mut next).await;
-        assert_eq!(next.old_ms, 0, "one is left");
+        assert_eq!(next.old_ms, 0, "one exhausted message remains");
         process_due(&node, term, &mut next).await;
         assert!(next.old_ms > 0);
         raft.shutdown().await;
@@ -476,7 +491,7 @@ pub(crate) mod tests {
         let mut next = NextLooks::default();
         for is_looked_at in [true, false] {
             process_due(&node, term, &mut next).await;
-            // A look makes a lane.
+            // Scanning a consumer group creates its dispatcher.
             assert_eq!(!node.lanes.used(term).is_empty(), is_looked_at);
             node.lanes.forget((1, 1));
         }
@@ -498,7 +513,7 @@ pub(crate) mod tests {
             node.lanes.lane(term, (1, 1)).confirm(&receipt);
         }
         assert!(process_due(&node, term, &mut next).await);
-        assert_eq!(next.renewals_ms, 0, "one is left");
+        assert_eq!(next.renewals_ms, 0, "one renewal remains");
         process_due(&node, term, &mut next).await;
         assert!(next.renewals_ms > 0);
         raft.shutdown().await;
@@ -513,13 +528,13 @@ pub(crate) mod tests {
         hand_out(&node, MANY..2 * MANY, "gone", 1).await;
         let soon_ms = clock::now_ms() + RENEW_BEFORE_MS / 2;
         let receipt = hand_out(&node, 2 * MANY..2 * MANY + 1, "lives", soon_ms).await;
-        // Only this one has arrived.
+        // Confirm only the live client's delivery.
         node.lanes.lane(term, (1, 1)).confirm(&receipt);
-        // In the first round, whatever others left behind.
+        // The first scan must renew it, regardless of the backlog.
         process_due(&node, term, &mut NextLooks::default()).await;
         let record = node.state.read().delivery(&receipt).and_then(Delivery::out).cloned();
         let kept_until_ms = record.unwrap().visible_at_ms;
-        assert!(kept_until_ms > soon_ms, "it goes to somebody else");
+        assert!(kept_until_ms > soon_ms, "the delivery was not renewed");
 
         let begin_ms = clock::now_ms();
         let next = 2 * MANY + 1;
@@ -536,23 +551,23 @@ pub(crate) mod tests {
             process_due(&node, term, &mut NextLooks::default()).await;
             receipts.map(is_renewed)
         };
-        assert_eq!(look().await, [false, false], "most are consumed at once");
+        assert_eq!(look().await, [false, false], "the first renewal is delayed");
         tokio::time::sleep(Duration::from_millis(1_010)).await;
-        assert_eq!(look().await, [true, false], "a later leader knows which one has arrived");
+        assert_eq!(look().await, [true, false], "only the confirmed delivery is renewed");
 
         let soon_ms = clock::now_ms() + RENEWAL_MS;
         let receipt = hand_out(&node, next + 2..next + 3, "lives", soon_ms).await;
         node.lanes.confirm(Some(term), receipt);
-        // As if another node had led then.
+        // Confirm the delivery as if another node had been the leader at the time.
         node.lanes.confirm(None, receipts[1]);
         tokio::select! {
             biased;
-            () = renew_before_hand_overs(&node) => unreachable!("the node lives"),
-            // There is nobody else.
+            () = renew_before_hand_overs(&node) => unreachable!("the node is still running"),
+            // The transfer fails, because the group has only one node.
             handed_over = node.raft.transfer_leader(None) => assert!(handed_over.is_err()),
         }
         let renewed = [receipt, receipts[1]].map(is_renewed);
-        assert_eq!(renewed, [true, true], "a leader that goes on purpose does not wait for that");
+        assert_eq!(renewed, [true, true], "a leadership transfer renews without the delay");
         raft.shutdown().await;
     }
 
@@ -564,7 +579,8 @@ pub(crate) mod tests {
         node.lanes.confirm(Some(term), receipt);
         let take = || node.lanes.take_arrived(&node.state, Duration::ZERO, usize::MAX);
         assert_eq!(take(), [receipt]);
-        // Its renewal was not committed: this node tells the next leader, or leads again.
+        // The renewal was not committed, so this node reports the delivery to the next leader, or
+        // renews it if it is elected again.
         assert_eq!(node.lanes.arrived_within(Duration::MAX), [receipt]);
         assert_eq!(take(), [receipt]);
         let renew = wire::Renew {

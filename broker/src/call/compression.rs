@@ -1,5 +1,5 @@
-//! Compressed bodies: whether consumers can decompress them, and what a client gets that does not know the method, since
-//! the producer speaks another protocol.
+//! Compressed message bodies: validation on send, and transcoding for consumers that do not support
+//! the codec because the producer used another protocol.
 
 use std::io;
 use std::io::Read;
@@ -22,28 +22,34 @@ use crate::log::Record;
 use crate::refusal::Fault;
 use crate::refusal::Refusal;
 
-/// Bytes of a plain body in place of a compressed one. An answer has many.
+/// The maximum size of a transcoded body that is sent uncompressed. It is small because one
+/// response carries many bodies.
 const SENT_PLAIN_MAX: usize = 64 << 10;
-/// Bytes of a body after it was decompressed: four times what may be sent. A few KiB can hold gigabytes.
+/// The maximum decompressed size of a body, four times the send limit. It guards against
+/// decompression bombs, where a few KiB expand to gigabytes.
 const PLAIN_BYTES_MAX: u64 = 16 << 20;
-/// Plain bytes of one request that are checked while other clients wait: that takes less than 1 ms.
+/// The decompressed bytes per request that are validated inline on the async runtime, which takes
+/// less than 1 ms.
 const CHECKED_AT_ONCE_BYTES: u64 = 256 << 10;
-/// The fixed cost of checking a body, in plain bytes that take as long.
+/// The fixed cost of validating one body, expressed in decompressed bytes.
 const BEGIN_BYTES: u64 = 8 << 10;
-/// How Java clients begin a frame of LZ4: with blocks of up to 4 MiB. The decoder first clears memory for a whole one, which
-/// takes longer than all else.
+/// The LZ4 frame header that Java clients write, which declares blocks of up to 4 MiB. The decoder
+/// first zeroes a whole block buffer, which dominates the decoding time.
 const LZ4_OF_JAVA: &[u8] = b"\x04\x22\x4d\x18\x60\x70\x73";
-/// The same with blocks of up to 64 KiB.
+/// An equivalent LZ4 frame header that declares blocks of up to 64 KiB.
 const LZ4_SMALL_BLOCKS: &[u8] = b"\x04\x22\x4d\x18\x60\x40\x82";
 
-/// Held to check a larger body: one at a time, so that processors are left for others.
+/// Limits the validation of large bodies to one at a time, which leaves CPU time for other
+/// requests.
 static CHECKING: Semaphore = Semaphore::const_new(1);
 
-/// Checks that consumers can decompress the bodies of messages that are to be stored. Java clients lose all messages of an
-/// answer from one on that they cannot decompress, and run out of memory with one that is too large.
+/// Validates that consumers will be able to decompress the bodies of `messages`. A Java client
+/// drops all messages of a response from the first undecodable body onwards, and runs out of memory
+/// on an oversized body.
 ///
 /// # Errors
-/// One of them cannot be decompressed, or there was no time to check a large one.
+/// Returns [`Fault::Compression`] if a body cannot be decompressed, or [`Refusal::Unavailable`] if
+/// the deadline passes before a large body can be validated.
 pub(crate) async fn check(messages: &[Record], deadline: Instant) -> Result<(), Refusal> {
     let mut at_once = CHECKED_AT_ONCE_BYTES;
     for message in messages {
@@ -56,28 +62,29 @@ pub(crate) async fn check(messages: &[Record], deadline: Instant) -> Result<(), 
             continue;
         }
         let turn = tokio::time::timeout_at(deadline, CHECKING.acquire()).await.map_err(|_| {
-            let text = "this node has to check too many large compressed messages; try again";
+            let text = "this node is busy validating large compressed messages; retry later";
             Refusal::Unavailable(text.to_owned())
         })?;
         let check = move || {
-            // Until the check ends, even if the client has gone.
+            // Hold the permit until validation finishes, even if the client disconnects.
             let _turn = turn;
             plain_bytes(encoding, &body, PLAIN_BYTES_MAX)
         };
         let checked = raftmq_env::task::spawn_blocking(check).await;
-        let checked = checked.unwrap_or_else(|_| Err(io::Error::other("the check was ended")));
+        let checked = checked.unwrap_or_else(|_| Err(io::Error::other("validation was aborted")));
         checked.map_err(|error| Fault::Compression(error.to_string()))?;
     }
     Ok(())
 }
 
-/// The same as [`plain_bytes`] for what takes little time and memory. `None`: it may take more, or is wrong.
+/// Computes [`plain_bytes`] if that takes little time and memory. Returns `None` if the body may be
+/// expensive to decode or is invalid.
 fn plain_bytes_at_once(encoding: Encoding, body: &[u8], bytes_max: u64) -> Option<u64> {
     if body.len() as u64 > bytes_max {
         return None;
     }
     match encoding {
-        // Its decoder allocates memory for the whole body.
+        // The zstd decoder allocates memory for the whole body.
         Encoding::Zstd => None,
         Encoding::Lz4 => {
             let blocks = body.strip_prefix(LZ4_OF_JAVA)?;
@@ -87,24 +94,24 @@ fn plain_bytes_at_once(encoding: Encoding, body: &[u8], bytes_max: u64) -> Optio
     }
 }
 
-/// How many bytes a body has when it is decompressed.
+/// Returns the decompressed size of a body in bytes.
 ///
 /// # Errors
-/// It is not compressed as it says, something follows it, or it has more than `bytes_max`.
+/// Fails if the body is invalid for `encoding`, has trailing data, or expands beyond `bytes_max`.
 pub(crate) fn plain_bytes(encoding: Encoding, body: &[u8], bytes_max: u64) -> io::Result<u64> {
     let mut rest = body;
     let bytes = decompress(encoding, &mut rest, bytes_max, &mut io::sink())?;
     match rest.len() {
         0 => Ok(bytes),
-        // Some clients would continue with it, others would not.
-        count => Err(io::Error::other(format!("{count} bytes follow what is compressed"))),
+        // Clients disagree on whether to decode trailing data.
+        count => Err(io::Error::other(format!("{count} trailing bytes after compressed data"))),
     }
 }
 
-/// The body as the producer had it.
+/// Returns the decompressed body of a message.
 ///
 /// # Errors
-/// It is not compressed as it says, or too large.
+/// Fails if the body is invalid for its encoding or expands beyond the size limit.
 pub(crate) fn plain_body(message: &Message) -> io::Result<Bytes> {
     let encoding = message.body_encoding();
     if encoding == Encoding::Identity {
@@ -115,7 +122,8 @@ pub(crate) fn plain_body(message: &Message) -> io::Result<Bytes> {
     Ok(plain.into())
 }
 
-/// The body for clients that do not know gzip: plain, or in a way that they know when that is much shorter.
+/// Transcodes a body for clients without gzip support: small bodies are returned uncompressed, and
+/// large bodies are recompressed with zlib.
 ///
 /// # Errors
 /// See [`plain_body`].
@@ -129,7 +137,8 @@ pub(crate) fn without_gzip(message: &Message) -> io::Result<(Encoding, Bytes)> {
     Ok((Encoding::Zlib, compressed.into()))
 }
 
-/// Writes what is compressed in `body` to `plain`, and returns how many bytes that are. What follows stays in `body`.
+/// Decompresses `body` into `plain` and returns the number of bytes written. Trailing data is left
+/// in `body`.
 fn decompress(
     encoding: Encoding,
     body: &mut &[u8],
@@ -137,14 +146,15 @@ fn decompress(
     plain: &mut impl Write,
 ) -> io::Result<u64> {
     let mut copy = |decoder: &mut dyn Read| io::copy(&mut decoder.take(bytes_max + 1), plain);
-    let too_large = || io::Error::other(format!("more than {bytes_max} bytes"));
+    let too_large = || io::Error::other(format!("decompressed size exceeds {bytes_max} bytes"));
     let bytes = match encoding {
         Encoding::Identity => copy(body)?,
         Encoding::Gzip => copy(&mut GzDecoder::new(body))?,
         Encoding::Zlib => copy(&mut ZlibDecoder::new(body))?,
         Encoding::Lz4 => copy(&mut FrameDecoder::new(body.chain(Missing)))?,
         Encoding::Zstd => {
-            // Not as a stream: that yields nothing until a whole window is in memory, and the sender chooses its size.
+            // Avoid the streaming decoder: it yields nothing until it has buffered a whole window,
+            // and the sender controls the window size.
             let mut frame = ZstdDecoder::new();
             frame.init(&mut *body).map_err(io::Error::other)?;
             let limit = BlockDecodingStrategy::UptoBytes(bytes_max as usize + 1);
@@ -154,7 +164,7 @@ fn decompress(
             let bytes = copy(&mut frame)?;
             let checksum = frame.get_checksum_from_data();
             if checksum.is_some() && checksum != frame.get_calculated_checksum() {
-                return Err(io::Error::other("a wrong checksum"));
+                return Err(io::Error::other("checksum mismatch"));
             }
             bytes
         }
@@ -165,12 +175,13 @@ fn decompress(
     }
 }
 
-/// Follows a body, and fails when it is read: the LZ4 decoder accepts a body that ends too early.
+/// A reader that always fails. It is chained after an LZ4 body to detect truncation, which the
+/// decoder would otherwise accept.
 struct Missing;
 
 impl Read for Missing {
     fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
-        Err(io::Error::other("it ends too early"))
+        Err(io::Error::other("compressed data is truncated"))
     }
 }
 
@@ -216,13 +227,13 @@ mod tests {
 
     #[test]
     fn zstd_stops_at_the_limit_whatever_window_a_frame_names() {
-        // A window of 64 MiB, and blocks of 4 bytes that hold 128 KiB each.
+        // The frame declares a 64 MiB window. Each 4-byte block expands to 128 KiB.
         let mut body = b"\x28\xb5\x2f\xfd\0\x80".to_vec();
         body.extend(b"\x02\0\x10a".repeat(200));
         let mut rest = &body[..];
         let error = decompress(Encoding::Zstd, &mut rest, 1 << 20, &mut io::sink()).unwrap_err();
-        assert_eq!(error.to_string(), "more than 1048576 bytes");
-        assert_eq!(rest.len() / 4, 200 - 9, "blocks that were not decompressed");
+        assert_eq!(error.to_string(), "decompressed size exceeds 1048576 bytes");
+        assert_eq!(rest.len() / 4, 200 - 9, "decoding must stop at the limit");
     }
 
     #[tokio::test]
@@ -238,7 +249,7 @@ mod tests {
             body_encoding: encoding.into(),
             ..Default::default()
         };
-        // A whole frame of zstd, and one with a wrong checksum.
+        // A valid zstd frame, and a frame with a bad checksum.
         let zstd = b"\x28\xb5\x2f\xfd\x20\x01\x09\0\0a";
         let wrong = b"\x28\xb5\x2f\xfd\x24\x01\x09\0\0a\0\0\0\0";
         assert_eq!(check(&[named(Encoding::Zstd, zstd)]).await, Ok(()));
@@ -247,7 +258,7 @@ mod tests {
         lz4.write_all(b"a").unwrap();
         let lz4 = lz4.finish().unwrap();
         assert_eq!(check(&[named(Encoding::Lz4, &lz4)]).await, Ok(()));
-        assert_eq!(plain_bytes_at_once(Encoding::Lz4, &lz4, 100), Some(1), "it clears 4 MiB");
+        assert_eq!(plain_bytes_at_once(Encoding::Lz4, &lz4, 100), Some(1), "must run inline");
         for bad in [
             zlib(17 << 20),
             named(Encoding::Zlib, b"plain"),
@@ -262,7 +273,8 @@ mod tests {
         }
     }
 
-    /// Otherwise a client that cancels one send after the other keeps all processors busy.
+    /// If cancellation released the permit, a client could saturate all CPUs by repeatedly
+    /// cancelling sends.
     #[test]
     fn a_check_keeps_its_turn_until_it_ends() {
         with_one_blocking_thread(async {
@@ -270,7 +282,7 @@ mod tests {
             let messages = [Record::new(zlib(1 << 20))];
             let mut is_kept = false;
             for _ in 0..100 {
-                // Another test may have it.
+                // A concurrent test may hold the permit.
                 drop(CHECKING.acquire().await);
                 let deadline = Instant::now() + Duration::from_secs(10);
                 assert!(check(&messages, deadline).now_or_never().is_none());

@@ -1,30 +1,34 @@
-//! Handles: the text forms of receipts and timers, opaque to clients, which echo them.
+//! Receipt handles and recall handles: opaque strings that clients echo back to the broker.
 //!
-//! Hexadecimal numbers joined by `-`, and a hash of the text before it, so that a mangled handle is
-//! told from an old one. A receipt has five numbers, and the id of the broker group that made it; a recall handle four
-//! numbers after an `r`.
+//! A handle consists of hexadecimal numbers joined by `-`, followed by a checksum that
+//! distinguishes a corrupt handle from an expired one:
+//!
+//! ```text
+//! receipt: <group_id>-<topic_id>-<queue_id>-<offset>-<nonce>-<broker_group_id>-<checksum>
+//! recall:  r<topic_id>-<due_ms>-<log_index>-<offset>-<checksum>
+//! ```
 
 use std::fmt::Write;
 
 use raftmq_proto::raftmq::Receipt;
 use raftmq_proto::raftmq::Timer;
 
-/// The receipt handle for `receipt`, made by the broker group with this id.
+/// Encodes `receipt` as a receipt handle issued by the given broker group.
 pub fn encode(receipt: &Receipt, broker_group_id: u64) -> String {
     let Receipt { group_id, topic_id, queue_id, offset, nonce } = receipt;
     let mut text = String::with_capacity(64);
-    // Writing to a string does not fail.
+    // Writing to a `String` cannot fail.
     let _ = write!(text, "{group_id:x}-{topic_id:x}-{queue_id:x}-{offset:x}-{nonce:x}");
     let _ = write!(text, "-{broker_group_id:x}");
     seal(text)
 }
 
-/// The receipt in `handle`, or `None` when it was not made by [`encode`].
+/// Decodes a receipt handle. Returns `None` if [`encode`] did not produce it.
 pub fn decode(handle: &str) -> Option<Receipt> {
     decode_with_maker(handle).map(|(receipt, _)| receipt)
 }
 
-/// The same, with the id of the broker group that made it.
+/// Decodes a receipt handle into the receipt and the ID of the issuing broker group.
 pub fn decode_with_maker(handle: &str) -> Option<(Receipt, u64)> {
     let numbers = numbers(unseal(handle)?)?;
     let [group_id, topic_id, queue_id, offset, nonce, maker] = numbers[..] else { return None };
@@ -38,13 +42,14 @@ pub fn decode_with_maker(handle: &str) -> Option<(Receipt, u64)> {
     Some((receipt, maker))
 }
 
-/// The recall handle for a delayed message of a topic.
+/// Encodes the recall handle for a delayed message.
 pub fn encode_recall(topic_id: u32, timer: &Timer) -> String {
     let (due_ms, log_index, offset) = (timer.due_ms, timer.log_index, timer.offset);
     seal(format!("r{topic_id:x}-{due_ms:x}-{log_index:x}-{offset:x}"))
 }
 
-/// Topic id and timer in `handle`, or `None` when it was not made by [`encode_recall`].
+/// Decodes a recall handle into its topic ID and timer. Returns `None` if [`encode_recall`] did not
+/// produce it.
 pub fn decode_recall(handle: &str) -> Option<(u32, Timer)> {
     let numbers = numbers(unseal(handle)?.strip_prefix('r')?)?;
     let [topic_id, due_ms, log_index, offset] = numbers[..] else { return None };

@@ -1,8 +1,10 @@
-//! What clients ask of a broker, whatever protocol they speak: who calls, what for, and why a call is refused.
+//! Protocol-independent client requests.
 //!
-//! Each call is a type of its own beside the function that carries it out (`produce`, `consume`).
+//! [`Call`] describes a request that the leader executes, [`Caller`] carries the client's identity
+//! and deadline, and [`Refusal`] is the error returned to the client. Each request type is defined
+//! next to its handler, in `produce` or `consume`.
 //!
-//! Not here: checking a call and bringing it to the leader (`service`).
+//! The `service` module authorizes requests and routes them to the leader.
 
 pub(crate) mod compression;
 pub(crate) mod handle;
@@ -28,61 +30,67 @@ pub(crate) use crate::refusal::Refusal;
 pub(crate) use crate::refusal::check_label;
 pub(crate) use crate::refusal::has_control;
 
-/// Something that only the leader can do for a client.
+/// A client request that only the leader can execute.
 ///
-/// It may be carried out more than once when its outcome gets lost on the way: each recognizes or tolerates a
-/// repetition.
+/// A request is retried when its outcome is unknown, so it may execute more than once. Every
+/// implementation must deduplicate or tolerate retries.
 pub(crate) trait Call: Serialize + DeserializeOwned + Send + Sync + 'static {
-    /// What it is called between nodes.
+    /// The name that identifies the request type when it is forwarded between nodes.
     const NAME: &'static str;
-    /// Whether the topic and the group that it names are created if they do not exist, where the configuration
-    /// allows that.
+    /// Whether a missing topic or consumer group is created automatically, if the configuration
+    /// allows it.
     const CREATES: bool = false;
 
-    /// What the client gets.
+    /// The response to a successful request.
     type Answer: Serialize + DeserializeOwned + Send;
 
-    /// The topic and the consumer group that it is about.
+    /// Returns the topic and consumer group that the request accesses.
     fn subject(&self) -> Subject<'_>;
 
-    /// The topic in which it stores messages: another broker group may do that.
+    /// Returns the topic that the request writes messages to, if any. If the topic has moved, the
+    /// request is forwarded to its new broker group.
     fn stores_in(&self) -> Option<&str> {
         None
     }
 
-    /// Checks everything that can be checked without the state, once, on the node that the client called.
+    /// Performs all validation that needs no state. Runs once, on the node that received the
+    /// request.
     ///
     /// # Errors
-    /// The first thing that is wrong.
+    /// Returns the first validation error.
     fn check(&self, _node: &Node) -> Result<(), Refusal> {
         Ok(())
     }
 
-    /// Memory that it takes beside the bytes of its request, where that can be much.
+    /// Returns the memory that the decoded request uses in addition to its encoded size, if that
+    /// can be significant.
     fn decoded_bytes(&self) -> usize {
         0
     }
 
-    /// Whether clients make very many such calls, and this one has a small answer if it is small. It then shares one stream
-    /// to the leader with the others.
+    /// Returns whether the request may be multiplexed on the shared stream to the leader. This
+    /// suits high-volume requests whose response is small when the request is small.
     fn shares_stream(&self) -> bool {
         false
     }
 
-    /// The answer without messages of a call that waits for some. Such calls are counted apart.
+    /// Returns the empty response if the request is a long poll, and `None` otherwise. Long polls
+    /// have a separate concurrency limit.
     fn nothing(&self) -> Option<Self::Answer> {
         None
     }
 
-    /// Deliveries whose owner has them once the answer has gone out: see [`crate::consume::confirm`].
+    /// Returns the receipt handles of the deliveries to confirm once the response has been sent.
+    /// See [`crate::consume::confirm`].
     fn receipt_handles(&self, _answer: &Self::Answer) -> Vec<String> {
         Vec::new()
     }
 
-    /// Carries it out. For the leader.
+    /// Executes the request on the leader.
     ///
     /// # Errors
-    /// Refused: nothing happened, unless the call says otherwise. Elsewhere: it may have happened.
+    /// After [`Failure::Refused`] the request has had no effect, unless the implementation
+    /// documents otherwise. After [`Failure::Elsewhere`] it may have taken effect.
     fn carry_out(
         &self,
         node: &Node,
@@ -90,7 +98,7 @@ pub(crate) trait Call: Serialize + DeserializeOwned + Send + Sync + 'static {
     ) -> impl Future<Output = Result<Self::Answer, Failure>> + Send;
 }
 
-/// The topic and the consumer group of a call, as far as it has them.
+/// The topic and consumer group that a request accesses, if any.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Subject<'a> {
     pub(crate) topic: Option<&'a str>,
@@ -111,8 +119,8 @@ impl<'a> Subject<'a> {
     }
 }
 
-/// A request as the protocols name it: a method of a gRPC service, or a number with the method whose permission it
-/// needs.
+/// The protocol-level name of a request: a gRPC method, or a remoting request code with the gRPC
+/// method whose permission it requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RequestName {
     Method(&'static str),
@@ -128,19 +136,21 @@ impl fmt::Display for RequestName {
     }
 }
 
-/// Who makes a request, as access control sees it: see `service::access`.
+/// The identity and request name that authorization is based on. See `service::access`.
 #[derive(Clone, Debug)]
 pub(crate) struct Access {
-    /// Who signed the request. `None`: access control is off, or a node asks for itself.
+    /// The user that signed the request. `None` if access control is disabled or the request is
+    /// internal.
     pub(crate) user: Option<Arc<str>>,
-    /// That user at the time, with the key that made the signature. `None`: this node has not checked it.
+    /// The user's record at authentication time, including the signing key. `None` if this node did
+    /// not verify the signature.
     pub(crate) signed_by: Option<Arc<wire::UserRecord>>,
     pub(crate) from: IpAddr,
-    /// Decides what the user needs.
+    /// The request name, which determines the required permission.
     pub(crate) request: RequestName,
 }
 
-/// For requests that a node makes for itself.
+/// The default is the anonymous identity of a node's internal requests.
 impl Default for Access {
     fn default() -> Self {
         let from = Ipv4Addr::UNSPECIFIED.into();
@@ -148,31 +158,31 @@ impl Default for Access {
     }
 }
 
-/// Who makes a call.
+/// The context of a request: client identity, deadline and response memory permit.
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
-    /// Chosen by the client.
+    /// The ID that the client chose.
     pub(crate) client_id: String,
-    /// One that is known, or `unknown`: it becomes a label of metrics.
+    /// A recognized language name or `unknown`, because the value is used as a metric label.
     pub(crate) language: String,
-    /// Namespace of topics and groups that a gRPC client names without one.
+    /// The default namespace for the topic and group names of a gRPC client.
     pub(crate) namespace: String,
-    /// `host:port`.
+    /// The client's address as `host:port`.
     pub(crate) address: String,
-    /// Later, no answer is of use.
+    /// The time after which the client no longer waits for a response.
     pub(crate) deadline: Instant,
-    /// Counts what the answer takes in memory.
+    /// The permit that accounts for the memory of the response.
     pub(crate) answer: Arc<HeldAnswer>,
     pub(crate) access: Access,
 }
 
 impl Caller {
-    /// Time until the deadline.
+    /// Returns the time remaining until the deadline.
     pub(crate) fn remaining(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
-    /// A client of `node`, for tests.
+    /// Returns the context of a test client of `node`.
     #[cfg(test)]
     pub(crate) fn for_test(node: &Node) -> Self {
         Self {

@@ -1,10 +1,12 @@
-//! Who makes a request on the HTTP port, and what anybody may see there.
+//! Authenticates HTTP requests and manages browser sessions.
 //!
-//! With access control, a browser signs in once and then shows a cookie; programs send the keys of a user with each request,
-//! or sign it as gRPC clients do. Without access control, every user of this machine may do everything. If
-//! others can reach the port, directly or through a proxy, it only shows figures to everybody.
+//! With access control, a browser signs in once and then sends a session cookie. Programs use HTTP
+//! basic authentication, or sign each request as gRPC clients do.
 //!
-//! Not here: which permission a request needs, and whether the user has it (`service`).
+//! Without access control, local users have full access. If other hosts can reach the port,
+//! directly or through a proxy, it serves only statistics.
+//!
+//! The `service` module authorizes the authenticated requests.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -43,37 +45,38 @@ use crate::call::RequestName;
 use crate::node::Node;
 use crate::service::operator;
 
-/// How long a browser stays signed in.
+/// The lifetime of a browser session.
 const SIGNED_IN_FOR: Duration = Duration::from_secs(12 * 3600);
-/// Browsers that are signed in at this node. Of more, the one that signed in first has to do it again.
+/// The maximum number of sessions on this node. At the limit, the oldest session is evicted.
 const SESSIONS_MAX: usize = 1000;
-/// Bytes of a request to sign in: anybody can send one.
+/// The maximum size of a sign-in request. It is small because the request is unauthenticated.
 const KEYS_BYTES_MAX: usize = 4 << 10;
 
-/// What signing in is good for at least, as a method of the table of permissions.
+/// The method in the permission table against which session requests are checked.
 const LOOK: &str = "cluster_status";
 
-const ONLY_FIGURES: &str = "access control is off, so this port only shows figures: use the command line, or set \
-                            require_auth = true and sign in. If only this machine can reach the port, open it as \
-                            localhost";
+const ONLY_FIGURES: &str = "access control is disabled, so this port serves only statistics; use \
+                            the command line, or set require_auth = true and sign in. If only this \
+                            machine can reach the port, open it as localhost";
 
-/// Browsers that are signed in, by the [`digest`] of the secret in their cookie.
+/// Browser sessions, keyed by the [`digest`] of the session ID in the cookie.
 #[derive(Default)]
 pub(super) struct Sessions(Mutex<HashMap<[u8; 16], Session>>);
 
-/// A map does not compare its keys in constant time. How long it takes for a digest tells nothing about the secret.
+/// Hashes a session ID. Map lookups are not constant-time, but the timing of a digest lookup
+/// reveals nothing about the ID.
 fn digest(id: &str) -> [u8; 16] {
     Md5::digest(id).into()
 }
 
 struct Session {
-    /// Of the request that signed in.
+    /// The authentication context of the sign-in request.
     access: Access,
     begun: Instant,
 }
 
 impl Sessions {
-    /// Returns the secret for the cookie.
+    /// Creates a session and returns its secret ID for the cookie.
     fn begin(&self, access: Access) -> String {
         let id = format!("{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>());
         let session = Session { access, begun: Instant::now() };
@@ -96,10 +99,12 @@ impl Sessions {
     }
 }
 
-/// Who makes a request that needs what the method `permission` needs.
+/// Authenticates a request that requires the same permission as the method `permission`.
 ///
 /// # Errors
-/// Nobody who can sign in; or it is not for everybody, or comes from the page of another site.
+/// Returns an error if the credentials are missing or invalid, if the request modifies something
+/// from another site, or if access control is disabled and a non-local request needs more than
+/// statistics.
 pub(super) fn check(
     console: &Console,
     parts: &Parts,
@@ -107,13 +112,14 @@ pub(super) fn check(
 ) -> Result<Access, Status> {
     let (node, headers) = (&console.service.node, &parts.headers);
     if parts.method != Method::GET && is_of_other_site(headers) {
-        return Err(Status::permission_denied("a page of another site made this request"));
+        return Err(Status::permission_denied("cross-site requests are not allowed"));
     }
     let request = RequestName::Method(permission);
     let from = parts.extensions.get::<Connection>().map(|it| it.address.ip().to_canonical());
     let from = from.unwrap_or(Access::default().from);
     if !node.config.require_auth {
-        // A page of a stranger whose name leads to this machine says that name.
+        // Check the `Host` header to prevent DNS rebinding, where a foreign name resolves to this
+        // machine.
         let is_here = is_loopback(&node.config.http_listen)
             && text(headers, header::HOST).is_none_or(is_loopback)
             && !is_forwarded(headers);
@@ -135,39 +141,41 @@ fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name)?.to_str().ok()
 }
 
-/// Whether a proxy says that it passes this request on. One on this machine may write `Host: localhost` for anybody.
+/// Returns whether the request has proxy headers. A local proxy may send `Host: localhost` on
+/// behalf of a remote client.
 fn is_forwarded(headers: &HeaderMap) -> bool {
     headers.keys().map(HeaderName::as_str).any(|name| {
         name.starts_with("x-forwarded-") || ["forwarded", "via", "x-real-ip"].contains(&name)
     })
 }
 
-/// Whether a browser makes this request for a page that did not come from here.
+/// Returns whether a browser sent the request on behalf of a page from another origin.
 fn is_of_other_site(headers: &HeaderMap) -> bool {
     if let Some(site) = text(headers, HeaderName::from_static("sec-fetch-site")) {
         return !["same-origin", "none"].contains(&site);
     }
-    // Without TLS browsers say less.
+    // Browsers omit `Sec-Fetch-Site` without TLS, so compare `Origin` with `Host`.
     let origin = text(headers, header::ORIGIN).and_then(|origin| origin.split_once("://"));
     let is_own = origin.is_some_and(|(_, host)| Some(host) == text(headers, header::HOST));
     headers.contains_key(header::ORIGIN) && !is_own
 }
 
-/// Keys as `curl --user` sends them.
+/// Parses HTTP basic authentication credentials, as sent by `curl --user`.
 fn basic(headers: &HeaderMap) -> Option<Credentials> {
     let (scheme, keys) = text(headers, header::AUTHORIZATION)?.split_once(' ')?;
     let keys = STANDARD.decode(keys).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
     String::from_utf8(keys).ok()?.parse().ok()
 }
 
-/// The headers with which a gRPC client shows that it has these keys.
+/// Returns the signature headers that a gRPC client would send for these credentials.
 fn sign(keys: Credentials) -> MetadataMap {
     let mut headers = MetadataMap::new();
     keys.sign(&mut headers);
     headers
 }
 
-/// Browsers send a cookie to all ports of a host, so that each needs one of its own.
+/// Returns the name of the session cookie. It includes the port, because browsers send a cookie to
+/// all ports of a host.
 fn cookie_name(node: &Node) -> String {
     let port = node.config.http_listen.rsplit_once(':').map_or("", |(_, port)| port);
     format!("raftmq-{port}")
@@ -179,14 +187,14 @@ fn cookie<'a>(node: &Node, headers: &'a HeaderMap) -> Option<&'a str> {
     cookies.find_map(|cookie| cookie.strip_prefix(&name)?.strip_prefix('='))
 }
 
-/// Who is signed in, and what the pages need to know of this node.
+/// Returns the signed-in user and the node information that the pages need.
 pub(super) async fn describe(State(console): State<Console>, parts: Parts) -> Response {
     let access = match check(&console, &parts, LOOK) {
         Ok(access) => access,
         Err(status) => return api::refusal(&status),
     };
     let node = &console.service.node;
-    // What only super users may do is never for everybody.
+    // Without access control, a super user permission passes only for local requests.
     let may_change = node.config.require_auth || check(&console, &parts, "create_user").is_ok();
     let session = json!({
         "user": access.user.as_deref(),
@@ -194,7 +202,7 @@ pub(super) async fn describe(State(console): State<Console>, parts: Parts) -> Re
         "cluster": node.config.cluster,
         "group": node.config.broker_group,
         "node_id": node.config.node_id,
-        // For the commands that the pages show.
+        // The pages use the addresses in example commands.
         "admin": admin_address(&node.config.admin_listen, &node.config.client_advertise),
         "endpoint": node.config.client_advertise,
         "version": env!("CARGO_PKG_VERSION"),
@@ -202,7 +210,8 @@ pub(super) async fn describe(State(console): State<Console>, parts: Parts) -> Re
     ([(header::CONTENT_TYPE, "application/json")], session.to_string()).into_response()
 }
 
-/// Where operators reach the admin port. One that listens on all addresses is on the host that clients use.
+/// Returns a reachable address of the admin port. A wildcard host is replaced with the host
+/// advertised to clients.
 fn admin_address(listen: &str, client_advertise: &str) -> String {
     match (listen.rsplit_once(':'), client_advertise.rsplit_once(':')) {
         (Some(("0.0.0.0" | "[::]", port)), Some((host, _))) => format!("{host}:{port}"),
@@ -216,13 +225,13 @@ struct Keys {
     secret_key: String,
 }
 
-/// Signs a browser in.
+/// Verifies the credentials in the request body and sets a session cookie.
 pub(super) async fn sign_in(State(console): State<Console>, request: Request) -> Response {
     let (mut parts, body) = request.into_parts();
     let body = tokio::time::timeout(ARRIVAL_MAX, to_bytes(body, KEYS_BYTES_MAX)).await;
     let keys = body.ok().and_then(Result::ok).and_then(|body| serde_json::from_slice(&body).ok());
     let Some(Keys { access_key, secret_key }) = keys else {
-        return api::refusal(&Status::invalid_argument("access_key and secret_key are needed"));
+        return api::refusal(&Status::invalid_argument("access_key and secret_key are required"));
     };
     let keys = STANDARD.encode(format!("{access_key}:{secret_key}"));
     parts.headers.remove(header::COOKIE);
@@ -237,7 +246,7 @@ pub(super) async fn sign_in(State(console): State<Console>, request: Request) ->
             let id = console.sessions.begin(access);
             cookie_response(&parts, node, &id, SIGNED_IN_FOR)
         }
-        // Nobody has to.
+        // No sign-in is required, so there is no session to create.
         Ok(_) => StatusCode::NO_CONTENT.into_response(),
         Err(status) => api::refusal(&status),
     }

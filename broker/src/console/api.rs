@@ -1,7 +1,8 @@
-//! The JSON API: each route stands for a method of a gRPC service.
+//! The JSON API, which transcodes each route to a gRPC method.
 //!
-//! A request becomes the message that the method takes: from its path, its query and its body, by the names of the fields.
-//! Messages are written in JSON as protobuf defines it, with the names of the `.proto` files and with plain numbers.
+//! The request message is built from the path, the query and the body, matched by field name.
+//! Responses use the protobuf JSON mapping, with the field names of the `.proto` files and with
+//! 64-bit integers as numbers.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -68,12 +69,13 @@ use crate::node::memory::too_many_bytes;
 use crate::service::operator::OperatorService;
 use crate::service::operator::Source;
 
-/// Bytes of a request other than a message.
+/// The maximum size of a JSON request body. Message bodies have a separate limit.
 const JSON_BYTES_MAX: usize = 1 << 20;
-/// Bytes of a request or an answer, as protobuf.
+/// The maximum size of a protobuf-encoded request or response.
 const ENCODED_BYTES_MAX: usize = 8 << 20;
 
-/// Verb, path, method of `raftmq.v1`, and the method whose permission is needed (`service::permissions`).
+/// The routes, as (HTTP method, path, gRPC method in `raftmq.v1`, method whose permission is
+/// required). See `service::permissions`.
 pub(super) const ROUTES: &[(&str, &str, &str, &str)] = &[
     ("GET", "/v1/overview", "Console/GetOverview", "cluster_status"),
     ("GET", "/v1/traffic", "Console/GetTrafficHistory", "cluster_status"),
@@ -127,18 +129,18 @@ pub(super) const ROUTES: &[(&str, &str, &str, &str)] = &[
 ];
 
 static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    DescriptorPool::decode(raftmq_proto::DESCRIPTORS).expect("they were made with this program")
+    DescriptorPool::decode(raftmq_proto::DESCRIPTORS).expect("the embedded descriptors are valid")
 });
 
-/// The description of a method such as `Admin/ListUsers`.
+/// Returns the descriptor of a method such as `Admin/ListUsers`. Panics if it does not exist.
 pub(super) fn method(name: &str) -> MethodDescriptor {
-    let (service, method) = name.split_once('/').expect("service and method");
+    let (service, method) = name.split_once('/').expect("the name has the form Service/Method");
     let service = DESCRIPTORS.get_service_by_name(&format!("raftmq.v1.{service}"));
     let found = service.and_then(|service| service.methods().find(|it| it.name() == method));
-    found.expect("a method for each route")
+    found.expect("every route refers to an existing method")
 }
 
-/// A body that is passed on as it is: that of a message.
+/// Returns whether the HTTP body is passed through unparsed, as the body of a message.
 pub(super) fn takes_bytes(input: &MessageDescriptor) -> bool {
     input.get_field_by_name("body").is_some()
 }
@@ -151,24 +153,24 @@ pub(super) fn router(console: Console) -> Router {
     for (verb, path, name, permission) in ROUTES {
         let route = Arc::new(Route {
             method: method(name),
-            grpc_path: format!("/raftmq.v1.{name}").parse().expect("a path"),
+            grpc_path: format!("/raftmq.v1.{name}").parse().expect("the gRPC path is valid"),
             permission,
         });
         let answer = move |State(console): State<Console>, params: Params, request: Request| {
             answer(route, console, params, request)
         };
         let verb = verb.parse::<http::Method>().ok().and_then(|verb| verb.try_into().ok());
-        router = router.route(path, on(verb.expect("a verb of HTTP"), answer));
+        router = router.route(path, on(verb.expect("the HTTP method is valid"), answer));
     }
     router.fallback(unknown_path).method_not_allowed_fallback(unknown_verb).with_state(console)
 }
 
 async fn unknown_path() -> Response {
-    refusal(&Status::not_found("nothing has this path: /v1/openapi.json lists all requests"))
+    refusal(&Status::not_found("unknown path; see /v1/openapi.json for all routes"))
 }
 
 async fn unknown_verb() -> Response {
-    let text = "this path takes no such method: /v1/openapi.json lists all requests";
+    let text = "method not allowed for this path; see /v1/openapi.json for all routes";
     refusal(&Status::unimplemented(text))
 }
 
@@ -204,7 +206,7 @@ async fn answer(route: Arc<Route>, console: Console, params: Params, request: Re
 }
 
 impl Route {
-    /// Returns the answer in JSON.
+    /// Executes the request and returns the JSON response body.
     async fn carry_out(
         &self,
         console: &Console,
@@ -221,9 +223,9 @@ impl Route {
         let address = parts.extensions.get::<Connection>().map(|it| it.address);
         let held = node.memory.request(address);
         let body = tokio::time::timeout(ARRIVAL_MAX, self.read(body, &held)).await;
-        let body = body.map_err(|_| Status::deadline_exceeded("the request took too long"))??;
+        let body = body.map_err(|_| Status::deadline_exceeded("timed out reading the request"))??;
         let query = parts.uri.query().unwrap_or_default();
-        // The only copy while the call waits, for a leader perhaps.
+        // Keep only this copy of the request, because the call may wait a long time for a leader.
         let message = Bytes::from(self.message(params.iter(), query, body)?.encode_to_vec());
 
         let path = self.grpc_path.clone();
@@ -254,7 +256,7 @@ impl Route {
         while let Some(part) = parts.next().await {
             let part = part.map_err(|error| Status::invalid_argument(error.to_string()))?;
             if read.len() + part.len() > bytes_max {
-                let text = format!("the body has more than {bytes_max} bytes");
+                let text = format!("request body exceeds {bytes_max} bytes");
                 return Err(Status::invalid_argument(text));
             }
             if !held.add(part.len()) {
@@ -295,10 +297,11 @@ impl Route {
 }
 
 fn not_understood(error: &dyn std::fmt::Display) -> Status {
-    Status::invalid_argument(format!("not understood: {error}"))
+    Status::invalid_argument(format!("invalid request: {error}"))
 }
 
-/// Names the field whose value is wrong, which the error for the whole message does not. `None`: each is right by itself.
+/// Returns an error that names the invalid field, which the error for the whole message does not.
+/// Returns `None` if each field is valid on its own.
 fn wrong_field(input: &MessageDescriptor, mut fields: Map<String, Value>) -> Option<Status> {
     input.fields().find_map(|field| {
         let name = field.name();
@@ -309,8 +312,9 @@ fn wrong_field(input: &MessageDescriptor, mut fields: Map<String, Value>) -> Opt
     })
 }
 
-/// Puts a text into the field called `name`: `stored.from_ms` is a field of another message, `properties.color` an entry of
-/// a map, which clients made from the description write as `properties[color]`. Of a list, each text is an entry.
+/// Sets the field `name` from a path or query parameter. `stored.from_ms` sets a nested field.
+/// `properties.color` sets a map entry, as does `properties[color]`, which clients generated from
+/// the OpenAPI document use. For a repeated field, each value is appended.
 fn put(message: &MessageDescriptor, fields: &mut Map<String, Value>, name: &str, text: String) {
     let (name, rest) = match name.split_once(['.', '[']) {
         Some((field, rest)) if name[field.len()..].starts_with('[') => {
@@ -319,10 +323,10 @@ fn put(message: &MessageDescriptor, fields: &mut Map<String, Value>, name: &str,
         Some((field, rest)) => (field, Some(rest)),
         None => (name, None),
     };
-    // Bodies may have either name, too.
+    // Accept both the protobuf name and the JSON name, as request bodies do.
     let field = message.get_field_by_name(name).or_else(|| message.get_field_by_json_name(name));
     let Some(field) = field else {
-        // It is refused with the name when the message is made.
+        // Keep the unknown field, so that deserialization rejects it by name.
         fields.insert(name.to_owned(), Value::Null);
         return;
     };
@@ -352,7 +356,8 @@ fn put(message: &MessageDescriptor, fields: &mut Map<String, Value>, name: &str,
     }
 }
 
-/// `missing` names the broker groups that apply the change later, with commas between them.
+/// Converts an encoded response to JSON. `missing` is a comma-separated list of the broker groups
+/// that will apply the change later.
 fn to_json(output: MessageDescriptor, answer: Bytes, missing: &str) -> Result<Vec<u8>, Status> {
     let unusable = |error: &dyn std::error::Error| Status::internal(error.to_string());
     let message = DynamicMessage::decode(output, answer).map_err(|error| unusable(&error))?;
@@ -371,7 +376,7 @@ fn to_json(output: MessageDescriptor, answer: Bytes, missing: &str) -> Result<Ve
     Ok(json.to_string().into_bytes())
 }
 
-/// Calls a gRPC service of this process.
+/// Calls a gRPC service in process.
 async fn call<S>(
     service: S,
     path: PathAndQuery,
@@ -388,13 +393,13 @@ where
     let Ok(()) = service.ready().await;
     let answer = service.unary(tonic::Request::new(message), path, Encoded).await?;
     if answer.get_ref().len() > ENCODED_BYTES_MAX {
-        let text = format!("the answer has more than {ENCODED_BYTES_MAX} bytes: ask for less");
+        let text = format!("response exceeds {ENCODED_BYTES_MAX} bytes; request less data");
         return Err(Status::resource_exhausted(text));
     }
     Ok(answer)
 }
 
-/// Messages that are encoded already, and stay so.
+/// A codec that passes encoded messages through unchanged.
 struct Encoded;
 
 impl Codec for Encoded {
@@ -431,7 +436,7 @@ impl Decoder for Encoded {
     }
 }
 
-/// The answer to a request that was refused.
+/// Converts a gRPC status into a JSON error response.
 pub(super) fn refusal(status: &Status) -> Response {
     let (code, name) = match status.code() {
         Code::InvalidArgument => (StatusCode::BAD_REQUEST, "INVALID_ARGUMENT"),
@@ -446,7 +451,7 @@ pub(super) fn refusal(status: &Status) -> Response {
         Code::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, "UNAVAILABLE"),
         Code::Unimplemented => (StatusCode::METHOD_NOT_ALLOWED, "UNIMPLEMENTED"),
         Code::DeadlineExceeded => (StatusCode::REQUEST_TIMEOUT, "DEADLINE_EXCEEDED"),
-        // Perhaps it was done.
+        // The request may or may not have taken effect.
         Code::Unknown => (StatusCode::INTERNAL_SERVER_ERROR, "UNKNOWN"),
         _ => (StatusCode::INTERNAL_SERVER_ERROR, "INTERNAL"),
     };
@@ -473,7 +478,7 @@ mod tests {
 
     #[test]
     fn operators_can_do_everything_over_http_but_backups() {
-        // Pages of topics and groups stand for the whole lists.
+        // Paginated routes replace the full lists of topics and consumer groups.
         let others = ["ListTopics", "ListGroups", "NoteBackup"];
         for of_admin in method("Admin/ListUsers").parent_service().methods() {
             let name = format!("Admin/{}", of_admin.name());

@@ -1,4 +1,5 @@
-//! What the HTTP port has beside the calls of operators: `raftmq/v1/console.proto` says what each call does.
+//! Implements the `Console` service, which the HTTP port offers in addition to the admin API.
+//! `raftmq/v1/console.proto` documents its methods.
 
 use std::cmp::Reverse;
 use std::net::SocketAddr;
@@ -36,26 +37,27 @@ use crate::service::traffic::GetSendTime;
 use crate::service::traffic::GetTraffic;
 use crate::state;
 
-/// Entries of a page.
+/// The default number of items in a page.
 const COUNT_DEFAULT: u32 = 50;
 const COUNT_MAX: u32 = 100;
-/// Groups with old messages that an overview names.
+/// The maximum number of lagging consumer groups in the overview.
 const LAGGING_MAX: usize = 5;
-/// Timers looked at for the delayed messages of one topic.
+/// The maximum number of timers to scan for one page of delayed messages.
 const TIMERS_MAX: usize = 10_000;
-/// How long an overview waits for the leader: it is of use without one.
+/// The time for which the overview waits for the leader. It is short, because the overview is also
+/// useful without a leader.
 const LEADER_WITHIN: Duration = Duration::from_millis(800);
-/// How long other calls may take: a receive waits for up to 20 s.
+/// The timeout of all other requests. It must exceed the 20 s for which a receive may long poll.
 const ANSWER_WITHIN: Duration = Duration::from_secs(25);
-/// A younger log does not tell how fast it grows.
+/// The minimum age of the log for a meaningful estimate of its growth rate.
 const LOG_AGE_MIN_MS: u64 = 600_000;
 
-/// The calls of one request.
+/// The `Console` service for one authenticated HTTP request.
 pub(super) struct Calls {
     console: Console,
     access: Access,
     address: String,
-    /// A browser made the request, not a program.
+    /// Whether the request comes from a browser rather than a program.
     is_by_hand: bool,
 }
 
@@ -213,7 +215,7 @@ impl wire::console_server::Console for Calls {
         request: Request<wire::ListDelayedRequest>,
     ) -> Answer<wire::ListDelayedResponse> {
         let wire::ListDelayedRequest { topic, count, after } = request.into_inner();
-        // Without a name it lists those of all topics, which needs a policy for all topics.
+        // An empty name lists all topics, which requires a policy for all topics.
         self.allow(Subject::topic(&topic))?;
         let count = limit("count", count, COUNT_DEFAULT, COUNT_MAX)? as usize;
         let (topic_id, next_due_ms) = {
@@ -228,7 +230,8 @@ impl wire::console_server::Console for Calls {
         let listed = reading(self.node(), move |node| {
             let (mut found, mut looked_at, mut stopped_at) = (Vec::new(), 0, None);
             state::timers_from_timer(node.raft.store(), &from, |timer, record, entry| {
-                // Those of compacted topics are in their queues already.
+                // Skip transaction checks, and the timers of compacted topics, whose messages are
+                // already in their queues.
                 let waits = !record.check && record.newest.is_none();
                 if waits && topic_id.is_none_or(|topic_id| topic_id == record.topic_id) {
                     found.push((timer, record, entry.stored_ms));
@@ -273,7 +276,7 @@ impl wire::console_server::Console for Calls {
         let topic = request.get_ref().topic.clone();
         let sent = grpc::console::send(service, &caller, request.into_inner()).await;
         let sent = sent.map_err(|refusal| refused(&refusal));
-        // Programs would flood the audit log.
+        // Audit only sends from browsers, because programs would flood the audit log.
         if self.is_by_hand {
             let id = sent.as_ref().map_or("", |sent| sent.message_id.as_str());
             let asked = format!("topic: {topic:.127}, message_id: {id}");
@@ -306,14 +309,15 @@ impl wire::console_server::Console for Calls {
     }
 }
 
-/// Where a page of delayed messages begins. Nothing is due before `next_due_ms`.
+/// Returns the timer at which a page of delayed messages starts. No timer is due before
+/// `next_due_ms`.
 fn first_timer(after: &str, next_due_ms: u64) -> Result<wire::Timer, Status> {
     let first = wire::Timer { due_ms: next_due_ms, ..Default::default() };
     if after.is_empty() {
         return Ok(first);
     }
     let Some((_, last)) = handle::decode_recall(after).filter(|it| it.1.due_ms < u64::MAX) else {
-        return Err(Status::invalid_argument("after must be the `next` of the page before"));
+        return Err(Status::invalid_argument("`after` must be the `next` of the previous page"));
     };
     let next = wire::Timer { offset: last.offset.saturating_add(1), ..last };
     Ok(if next.due_ms < next_due_ms { first } else { next })
@@ -323,10 +327,10 @@ fn shutting_down() -> Status {
     Status::unavailable("this node is shutting down")
 }
 
-/// What clients are refused, as operators are told.
+/// Converts a client API error into an admin API status.
 pub(super) fn refused(refusal: &Refusal) -> Status {
     let text = refusal.to_string();
-    // The codes of the client API begin with those of HTTP.
+    // The first three digits of a client API code are an HTTP status code.
     match i32::from(grpc::code(refusal)) / 100 {
         401 => operator::refused(refusal),
         404 => Status::not_found(text),
@@ -336,8 +340,8 @@ pub(super) fn refused(refusal: &Refusal) -> Status {
     }
 }
 
-/// In what time the disk of a node is full, if its log goes on to grow as it did in its age. `None`: in no time, as retention
-/// deletes old messages before that; or there is nothing to go by.
+/// Estimates the time until a node's disk is full, assuming that the log keeps growing at its
+/// average rate. Returns `None` if retention limits the log first, or if there is too little data.
 fn disk_full_after_ms(
     member: &wire::MemberStatus,
     log_age_ms: u64,

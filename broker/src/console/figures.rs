@@ -1,7 +1,8 @@
-//! Figures about topics and consumer groups, from a copy of the state, so that searching and sorting do not block sends.
+//! Statistics about topics and consumer groups for the console.
 //!
-//! The copy is made in steps: when somebody asks and the last one is old, and once a minute for rates and for how far groups
-//! were behind in the last hour. It has what this node has applied, whoever leads.
+//! Requests search and sort a snapshot of the state, so that they do not block sends. A snapshot is
+//! built in steps, on demand if the cached one is stale, and once a minute for rates and the lag
+//! history of the last hour. It reflects what this node has applied, even if it is not the leader.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -20,45 +21,48 @@ use crate::gauges::Lag;
 use crate::log::clock::now_ms;
 use crate::node::Node;
 
-/// How old a copy may be that is shown.
+/// The maximum age of a cached snapshot.
 const FRESH_FOR: Duration = Duration::from_secs(2);
-/// Longest wait of an overview for a new copy.
+/// The time for which the overview waits for a new snapshot before it uses an older one.
 const SOON: Duration = Duration::from_millis(50);
-/// Rates are taken over this time at least.
+/// The minimum time window for computing a rate.
 const RATE_OVER: Duration = Duration::from_secs(10);
 const MINUTE: Duration = Duration::from_secs(60);
-/// For an hour, one a minute.
+/// The number of samples to keep: one per minute for an hour.
 const SAMPLES_MAX: usize = 60;
-/// Groups whose lag is remembered in one sample: those that are behind most.
+/// The maximum number of consumer groups in one sample. The groups with the largest lag are kept.
 const LAGGING_MAX: usize = 1000;
 
-/// What is remembered.
+/// The cached snapshot and the sample history.
 #[derive(Default)]
 pub(super) struct Figures {
-    /// Locked while a copy is made, even if the request for it has ended: other requests wait.
+    /// The latest snapshot. The lock is held until a new snapshot is complete, even if its request
+    /// is cancelled, so other requests wait instead of building another.
     latest: Arc<tokio::sync::Mutex<Option<Arc<Listing>>>>,
     past: Mutex<Past>,
 }
 
 #[derive(Default)]
 struct Past {
-    /// The last two of those that are made once a minute, the older one first.
+    /// The last two per-minute snapshots, oldest first.
     copies: VecDeque<Arc<Listing>>,
     samples: VecDeque<Sample>,
-    /// Since when this node has known who leads now; 0: nobody does.
+    /// The Unix time in milliseconds at which this node learned of the current leader, or 0 if
+    /// there is no leader.
     leader_since_ms: u64,
 }
 
-/// What a minute leaves behind.
+/// The statistics recorded once a minute.
 struct Sample {
     totals: Totals,
-    /// Messages that had become dead letters since the group was created.
+    /// The cumulative number of dead letters.
     dead_letters: u64,
-    /// By group id: how many messages it had not consumed, and the age of the oldest one.
+    /// The lag by consumer group ID, as (unconsumed messages, age of the oldest in milliseconds).
     lags: HashMap<u32, (u64, u64)>,
 }
 
-/// Messages that the broker group had ever taken and handed out at one time.
+/// The cumulative numbers of messages that the broker group had accepted and delivered at
+/// `time_ms`.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Totals {
     time_ms: u64,
@@ -74,7 +78,7 @@ impl Totals {
     }
 }
 
-/// Topics and groups at one time, by name.
+/// A snapshot of the statistics of all topics and consumer groups, sorted by name.
 pub(super) struct Listing {
     at: Instant,
     pub(super) topics: Vec<Row<wire::TopicFigures>>,
@@ -83,19 +87,19 @@ pub(super) struct Listing {
     passed: Passed,
 }
 
-/// Messages that cursors have passed, by group id and topic id.
+/// The number of messages that the cursors have passed, by (consumer group ID, topic ID).
 type Passed = HashMap<(u32, u32), u64>;
 
-/// A topic or a group.
+/// The statistics of one topic or consumer group.
 pub(super) struct Row<T> {
     id: u32,
-    /// Messages that were ever stored in the topic.
+    /// The cumulative number of messages stored in the topic. Zero for a consumer group.
     total: u64,
     pub(super) figures: T,
 }
 
 impl Figures {
-    /// Remembers what was, without end.
+    /// Records a sample every minute and tracks leader changes, until Raft shuts down.
     pub(super) async fn remember(&self, node: &Node) {
         let mut leadership = node.leadership.clone();
         let mut minutes = tokio::time::interval(MINUTE);
@@ -106,12 +110,13 @@ impl Figures {
                 tokio::select! {
                     changed = leadership.changed() => match changed {
                         Ok(()) => break,
-                        // The group has ended, and with it the process.
+                        // Raft has stopped, so the process is exiting.
                         Err(_) => return,
                     },
                     _ = minutes.tick() => match node.raft.status().not_ready.is_empty() {
                         true => self.note_minute(node).await,
-                        // What a node catches up with did not happen now.
+                        // Do not sample while catching up: replayed entries would count as current
+                        // traffic.
                         false => minutes.reset_after(Duration::from_secs(1)),
                     },
                 }
@@ -136,7 +141,7 @@ impl Figures {
         push(&mut past.copies, copy, 2);
     }
 
-    /// Topics and groups as they are, or were a moment ago. `None`: the node is shutting down.
+    /// Returns a snapshot no older than [`FRESH_FOR`], or `None` if the node is shutting down.
     pub(super) async fn now(&self, node: &Node) -> Option<Arc<Listing>> {
         let mut latest = self.latest.clone().lock_owned().await;
         if let Some(copy) = latest.as_ref().filter(|copy| copy.at.elapsed() < FRESH_FOR) {
@@ -155,8 +160,8 @@ impl Figures {
         node.reading(copy).await
     }
 
-    /// The same, but returns the copy of the last minute if a new one takes longer than [`SOON`]. The next request finds the
-    /// new one.
+    /// Returns a fresh snapshot, or the last per-minute snapshot if building one takes longer than
+    /// [`SOON`]. The build continues, and a later request uses its result.
     pub(super) async fn soon(&self, node: &Node) -> Option<Arc<Listing>> {
         let mut copying = std::pin::pin!(self.now(node));
         if let Ok(copied) = tokio::time::timeout(SOON, &mut copying).await {
@@ -173,13 +178,14 @@ impl Figures {
         self.past.lock().leader_since_ms
     }
 
-    /// Messages that became dead letters since the oldest sample.
+    /// Returns the number of messages dead-lettered since the oldest sample.
     pub(super) fn new_dead_letters(&self, copy: &Listing) -> u64 {
         let past = self.past.lock();
         past.samples.front().map_or(0, |then| copy.dead_letters.saturating_sub(then.dead_letters))
     }
 
-    /// Messages a second from one sample to the next, and from the last one until `now`.
+    /// Returns the message rates between consecutive samples, and between the last sample and
+    /// `now`.
     pub(super) fn traffic(&self, now: Totals) -> Vec<wire::TrafficSample> {
         let mut totals = Vec::from_iter(self.past.lock().samples.iter().map(|it| it.totals));
         totals.push(now);
@@ -195,14 +201,14 @@ impl Figures {
         totals.iter().zip(&totals[1..]).filter_map(sample).collect()
     }
 
-    /// How far a group was behind, the oldest first.
+    /// Returns the lag history of a consumer group, oldest sample first.
     pub(super) fn lags(&self, group_id: u32) -> Vec<wire::LagSample> {
         let past = self.past.lock();
         let sample = |sample: &Sample| {
             let (lag_count, lag_ms) = match sample.lags.get(&group_id) {
                 Some(lag) => *lag,
                 None if sample.lags.len() < LAGGING_MAX => (0, 0),
-                // Others were behind more, so that its lag is not known.
+                // The sample is full of groups with a larger lag, so this group's lag is unknown.
                 None => return None,
             };
             Some(wire::LagSample { time_ms: sample.totals.time_ms, lag_count, lag_ms })
@@ -219,10 +225,10 @@ fn push<T>(queue: &mut VecDeque<T>, item: T, len_max: usize) {
 }
 
 impl Listing {
-    /// Reads tables.
+    /// Builds a snapshot, with rates relative to `before`. Blocks on the state store.
     fn of(node: &Node, before: Option<&Self>) -> Self {
         let at = Instant::now();
-        // Without a copy to compare with, nothing a second.
+        // Without a baseline, an infinite interval makes all rates zero.
         let seconds = before.map_or(f64::INFINITY, |before| (at - before.at).as_secs_f64());
         let (groups, passed) = groups(node, before, seconds);
         let (topics, dead_letters) = topics(node, before, seconds, &passed);
@@ -230,7 +236,7 @@ impl Listing {
     }
 }
 
-/// The groups, and how many messages their cursors have passed in each topic.
+/// Returns a row for each consumer group, and the number of messages passed in each of its topics.
 fn groups(
     node: &Node,
     before: Option<&Listing>,
@@ -245,7 +251,8 @@ fn groups(
         let Some(lag) = Lag::of(node, ids) else { continue };
         passed.insert(ids, lag.passed);
         let Some(row) = groups.get_mut(&ids.0) else { continue };
-        // It may have started at the end of a topic with millions of messages.
+        // Count nothing without a baseline: the group may have just started at the end of a topic
+        // with millions of messages.
         let then = before.and_then(|before| before.passed.get(&ids));
         let new = then.map_or(0, |then| lag.passed.saturating_sub(*then));
         row.figures.received_per_second += new as f64 / seconds;
@@ -259,7 +266,7 @@ fn groups(
     (groups, passed)
 }
 
-/// The topics, and how many messages ever became dead letters.
+/// Returns a row for each topic, and the cumulative number of dead letters.
 fn topics(
     node: &Node,
     before: Option<&Listing>,
@@ -283,7 +290,7 @@ fn topics(
             return None;
         }
         let message_count: u64 = queues.iter().map(|queue| queue.count_from(queue.min)).sum();
-        // All messages of a new topic came since then.
+        // If the topic is not in the baseline, all its messages are new.
         let new = totals.get(&record.id).map_or(message_count, |then| total.saturating_sub(*then));
         let figures = wire::TopicFigures {
             name: record.name.clone(),
@@ -300,8 +307,8 @@ fn topics(
     (topics, dead_letters)
 }
 
-/// The wanted page of rows, which are in the order of their names, and how many there are on all pages. `key`: name, count
-/// and rate.
+/// Filters, sorts and paginates `rows`, which must be sorted by name. Returns the page and the
+/// total number of matches. `key` returns a row's (name, count, rate).
 pub(super) fn page<T: Clone>(
     rows: &[Row<T>],
     request: &wire::PageRequest,
@@ -331,13 +338,13 @@ mod tests {
     use crate::broker::assemble_alone;
     use crate::state::command::Command;
 
-    /// Otherwise each page that is loaded again makes another one at the same time.
+    /// Otherwise each page reload would start another concurrent build.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_copy_is_made_to_its_end_although_nobody_waits_for_it() {
         let (node, raft, _directory) = assemble_alone().await;
         let figures = Figures::default();
         let is_locked = {
-            // The copy has to wait.
+            // Hold the state lock to block the build.
             let _state = node.state.write();
             assert!(figures.now(&node).now_or_never().is_none());
             figures.latest.try_lock().is_err()
@@ -357,7 +364,7 @@ mod tests {
             node.proposer.propose(&command).await.unwrap();
         }
         let mut before = Listing::of(&node, None);
-        // The first of them begins to consume the topic.
+        // The first pop starts the group's consumption of the topic.
         for (offset, is_received) in [(0, false), (1, true)] {
             let part = wire::QueueCheckout {
                 from_offset: offset,
@@ -404,7 +411,7 @@ mod tests {
             figures.past.lock().samples.push_back(sample);
         }
         let rates = |now| Vec::from_iter(figures.traffic(now).iter().map(|it| it.sent_per_second));
-        assert_eq!(rates(at(61, 1170)), [2.0], "a second is too short");
+        assert_eq!(rates(at(61, 1170)), [2.0], "one second is too short for a rate");
         assert_eq!(rates(at(70, 1170)), [2.0, 5.0]);
     }
 

@@ -1,14 +1,26 @@
-//! The console, and the JSON API that it uses, on the HTTP port.
+//! The web console and its JSON API, served on the HTTP port.
 //!
 //! ```text
-//! browser, curl -> access (who, from where) -> api (JSON <-> protobuf) -> Admin: as on the admin port
-//!                                                                      -> Console: `calls`
+//! HTTP request -> access (authentication) -> api (JSON <-> protobuf) -> Admin service
+//!                                                                    -> Console service
 //! ```
 //!
-//! Each route of the API stands for a method of a gRPC service, so that both ports check, do and note the same. The pages
-//! are plain files in `broker/console`, without a build step (docs/decisions/0020-console.md).
+//! [`Console`] holds the shared state and builds the router. Each API route maps to a gRPC method
+//! that is called in process, so the HTTP and admin ports share validation, authorization and audit
+//! logging.
 //!
-//! Not here: metrics and probes (`http`).
+//! - `access` authenticates requests and manages browser sessions.
+//! - `api` defines the routes and transcodes between JSON and protobuf.
+//! - `calls` implements the `Console` service, which exists only on the HTTP port.
+//! - `figures` caches statistics about topics and consumer groups, and `plot` draws them.
+//! - `openapi` generates the OpenAPI document from the routes.
+//!
+//! The pages are static files in `broker/console`, embedded in the binary without a build step (see
+//! `docs/decisions/0020-console.md`). The `http` module serves metrics and probes on the same port.
+//!
+//! Sessions and statistics are kept in the memory of each node, and are lost on restart. Handlers
+//! run on the Tokio runtime, and move state scans, plotting and JSON encoding to the blocking
+//! thread pool.
 
 mod access;
 mod api;
@@ -43,7 +55,7 @@ const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// The pages: path, type, content.
+/// The static files, as (path, content type, content).
 const FILES: [(&str, &str, &str); 13] = [
     ("/", HTML, include_str!("../../console/index.html")),
     ("/console/style.css", CSS, include_str!("../../console/style.css")),
@@ -60,11 +72,11 @@ const FILES: [(&str, &str, &str); 13] = [
     ("/console/reference.js", SCRIPT, include_str!("../../console/reference.js")),
 ];
 
-/// Nothing comes from other servers, runs inside the page, or shows it in a frame.
+/// The content security policy. It forbids third-party resources, inline scripts and framing.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
                       connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
 
-/// What all requests share. Cheap to clone.
+/// The state shared by all console requests. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Console {
     service: Service,
@@ -77,12 +89,12 @@ impl Console {
         Self { service, figures: Arc::default(), sessions: Arc::default() }
     }
 
-    /// Remembers what was, for figures that tell how things change; until `stop`.
+    /// Samples statistics for rates and history plots until `stop` is cancelled.
     pub(crate) async fn remember(self, stop: CancellationToken) {
         stop.run_until_cancelled(self.figures.remember(&self.service.node)).await;
     }
 
-    /// Its pages and its API.
+    /// Returns the router for the pages and the API.
     pub(crate) fn router(self) -> Router {
         let needs_tls = self.service.node.config.plaintext == Some(Plaintext::Nobody);
         let mut router = api::router(self);
@@ -96,11 +108,12 @@ impl Console {
     }
 }
 
-/// Refuses pages too, so that no browser asks for a secret key that it would send in clear.
+/// Rejects plaintext requests. This includes pages, so that a browser never prompts for a secret
+/// key that it would send unencrypted.
 async fn only_with_tls(request: Request, next: Next) -> Response {
     let is_encrypted = request.extensions().get::<Caller>().is_some_and(|it| it.is_encrypted);
     if !is_encrypted {
-        let text = "use https: without TLS this port only serves metrics and probes";
+        let text = "use HTTPS; without TLS, this port serves only metrics and probes";
         return api::refusal(&Status::permission_denied(text));
     }
     next.run(request).await
@@ -111,7 +124,7 @@ async fn with_policy(mut response: Response) -> Response {
         (header::CONTENT_SECURITY_POLICY, POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "no-referrer"),
-        // Another version may answer at the same address tomorrow.
+        // Disable caching, because an upgrade changes the content at the same URL.
         (header::CACHE_CONTROL, "no-store"),
     ];
     for (name, value) in headers {
@@ -130,7 +143,7 @@ mod tests {
         let mut count = 0;
         for (path, _, script) in FILES {
             for (at, begin) in script.match_indices("t('") {
-                // Not the end of another name.
+                // Skip other function names that end in `t`.
                 if script[..at].ends_with(|before: char| before.is_alphanumeric()) {
                     continue;
                 }
@@ -145,7 +158,7 @@ mod tests {
     #[test]
     fn pages_are_small() {
         let bytes: usize = FILES.iter().map(|(_, _, content)| content.len()).sum();
-        assert!(bytes < 200 << 10, "{bytes} bytes, not even compressed");
+        assert!(bytes < 200 << 10, "{bytes} bytes, uncompressed");
     }
 
     #[test]

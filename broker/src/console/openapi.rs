@@ -1,4 +1,5 @@
-//! The description of the JSON API in the form of OpenAPI 3.1, made of the routes and of the comments in the `.proto` files.
+//! Generates the OpenAPI 3.1 document of the JSON API from the routes and the comments in the
+//! `.proto` files.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -17,10 +18,11 @@ use super::api::ROUTES;
 use super::api::method;
 use super::api::takes_bytes;
 
-const ABOUT: &str = "Fields of a request may stand in its query, too: `stored.from_ms=0` is a field within another, \
-                     and a list is given entry by entry. The answer to a change has `missing_broker_groups` \
-                     when some broker groups do not answer now and apply it later. With access control, send the \
-                     keys of a user (`curl --user ACCESS_KEY:SECRET_KEY`).";
+const ABOUT: &str = "Request fields may also be passed as query parameters: use a dot for a nested \
+                     field (`stored.from_ms=0`), and repeat the parameter for a list. The response \
+                     to a change contains `missing_broker_groups` if some broker groups are \
+                     unreachable and will apply it later. With access control, use HTTP basic \
+                     authentication (`curl --user ACCESS_KEY:SECRET_KEY`).";
 
 static DESCRIPTION: LazyLock<String> = LazyLock::new(|| make().to_string());
 
@@ -48,9 +50,9 @@ fn make() -> Value {
             "x-permission": permission,
             "parameters": parameters,
             "responses": {
-                "200": { "description": "Done.", "content": content(reference(&output, &mut schemas)) },
+                "200": { "description": "Success.", "content": content(reference(&output, &mut schemas)) },
                 "default": {
-                    "description": "Refused: `error.message` says why, and what to do.",
+                    "description": "Error. `error.message` gives the cause and the remedy.",
                     "content": content(json!({ "$ref": "#/components/schemas/Refusal" })),
                 },
             },
@@ -83,7 +85,8 @@ fn content(schema: Value) -> Value {
 
 type Schemas = BTreeMap<String, Value>;
 
-/// A field in the path or the query; the fields of a message one by one.
+/// Returns the path or query parameters for a field. A nested message yields one parameter per
+/// field.
 fn parameters(field: &FieldDescriptor, in_path: &[&str], schemas: &mut Schemas) -> Vec<Value> {
     let inner = match field.kind() {
         Kind::Message(inner) if !field.is_map() && !field.is_list() => inner.fields().collect(),
@@ -98,7 +101,7 @@ fn parameters(field: &FieldDescriptor, in_path: &[&str], schemas: &mut Schemas) 
             "schema": schema(field, schemas),
         });
         if field.is_map() {
-            // `properties[color]=red`
+            // Maps are written as `properties[color]=red`.
             parameter["style"] = "deepObject".into();
         }
         parameter
@@ -110,7 +113,7 @@ fn parameters(field: &FieldDescriptor, in_path: &[&str], schemas: &mut Schemas) 
     inner.iter().map(|it| parameter(name(it), it, schemas)).collect()
 }
 
-/// Names the schema of a message, and makes it if there is none yet.
+/// Returns a reference to the schema of a message, and adds the schema if it is missing.
 fn reference(message: &MessageDescriptor, schemas: &mut Schemas) -> Value {
     match message.full_name() {
         "google.protobuf.Timestamp" => return json!({ "type": "string", "format": "date-time" }),
@@ -119,7 +122,7 @@ fn reference(message: &MessageDescriptor, schemas: &mut Schemas) -> Value {
     }
     let name = message.full_name().to_owned();
     if !schemas.contains_key(&name) {
-        // Messages may hold each other.
+        // Insert a placeholder first, because message types may be recursive.
         schemas.insert(name.clone(), Value::Null);
         let fields = message.fields().map(|it| (it.name().to_owned(), schema(&it, schemas)));
         let properties = Map::from_iter(fields);
@@ -158,7 +161,7 @@ fn schema(field: &FieldDescriptor, schemas: &mut Schemas) -> Value {
     schema
 }
 
-/// What stands above something in its file.
+/// Returns the leading comment of the item at `path` in a `.proto` file, joined into one line.
 fn comment(file: &FileDescriptor, path: &[i32]) -> String {
     let info = file.file_descriptor_proto().source_code_info.as_ref();
     let mut locations = info.into_iter().flat_map(|info| &info.location);
@@ -183,7 +186,7 @@ mod tests {
         assert_eq!(properties["style"], "deepObject");
         for (verb, path, ..) in ROUTES {
             let about = &description["paths"][*path][verb.to_lowercase()]["description"];
-            // Names of errors alone do not say what it does.
+            // A list of error codes alone does not count as a description.
             assert!(about.as_str().unwrap().contains(char::is_lowercase), "{verb} {path}");
         }
         let schemas = description["components"]["schemas"].as_object().unwrap();

@@ -1,6 +1,7 @@
-//! Plots of the last hour, as SVG.
+//! Renders time series of the last hour as SVG.
 //!
-//! They have no words, and `style.css` replaces their colors: the same plot serves both languages, light and dark.
+//! Plots contain no translatable text, and `style.css` overrides their colors, so one plot works
+//! for both languages and for the light and dark themes.
 
 use plotters::prelude::BLUE;
 use plotters::prelude::ChartBuilder;
@@ -10,19 +11,19 @@ use plotters::prelude::LineSeries;
 use plotters::prelude::SVGBackend;
 use tonic::Status;
 
-/// Size and symbol of each unit of an axis, the smallest first.
+/// The scale and the suffix of each axis unit, smallest first.
 type Units = [(f64, &'static str); 4];
 
 pub(super) const COUNT: Units = [(1.0, ""), (1e3, "k"), (1e6, "M"), (1e9, "G")];
-/// For values in milliseconds.
+/// Units for values in milliseconds.
 pub(super) const TIME: Units = [(1e3, " s"), (6e4, " min"), (3.6e6, " h"), (8.64e7, " d")];
 
 const SIZE: (u32, u32) = (440, 170);
 const MINUTES: f64 = 60.0;
-/// The axis reaches this many units at least, so that its ticks are whole numbers.
+/// The minimum range of the y axis, in units, so that its ticks are whole numbers.
 const TOP_MIN: f64 = 4.0;
 
-/// Draws `samples`, each a time in milliseconds and a value, over the hour before `now_ms`.
+/// Plots `samples`, each (Unix time in milliseconds, value), over the hour before `now_ms`.
 pub(super) fn draw(
     samples: impl Iterator<Item = (u64, f64)>,
     units: &Units,
@@ -65,7 +66,7 @@ fn draw_into(
         .x_label_formatter(&x_label)
         .y_label_formatter(&y_label)
         .draw()?;
-    // With dots, or the first sample would not show.
+    // Draw points too, because a line with a single sample would be invisible.
     chart.draw_series(LineSeries::new(points, BLUE).point_size(1))?;
     area.present()?;
     Ok(())
@@ -83,7 +84,8 @@ mod tests {
             assert!(svg.lines().any(|line| line == label), "{label}: {svg}");
         }
         assert_eq!(svg.matches("<circle").count(), 2, "{svg}");
-        // The style sheet finds the line by this color, and the content policy allows no styles.
+        // The style sheet selects the line by this color, and the content security policy forbids
+        // inline styles.
         assert!(svg.contains("stroke=\"#0000FF\"") && !svg.contains("style"), "{svg}");
         assert!(draw(std::iter::empty(), &COUNT, 0).unwrap().trim_end().ends_with("</svg>"));
     }

@@ -1,6 +1,7 @@
-//! What consumers say about deliveries: done, later, or give up.
+//! Requests that settle in-flight deliveries: acknowledge, change the invisible time, dead-letter,
+//! and release on client shutdown.
 //!
-//! Each is a command; repeating one that succeeded succeeds.
+//! Each request is replicated as commands. Repeating a request that succeeded succeeds again.
 
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ use crate::state::RELEASED_MAX;
 use crate::state::command;
 use crate::state::command::Command;
 
-/// Acknowledges deliveries, each on its own.
+/// A request to acknowledge deliveries. Each one succeeds or fails independently.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Ack {
     pub(crate) topic: String,
@@ -32,11 +33,12 @@ pub(crate) struct Ack {
 
 impl Call for Ack {
     const NAME: &'static str = "ack";
-    /// One for each handle.
+    /// One result per receipt handle.
     type Answer = Vec<Result<(), Refusal>>;
 
     fn shares_stream(&self) -> bool {
-        // Each may be refused with a sentence, however short it is.
+        // Even a tiny handle can produce a full error message, so only small batches are sure to
+        // have a small response.
         self.receipt_handles.len() <= 32
     }
 
@@ -70,14 +72,15 @@ impl Call for Ack {
     }
 }
 
-/// Makes a delivery visible again after another time than it was to be.
+/// A request to change the time at which an in-flight message becomes visible again.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ChangeInvisible {
     pub(crate) topic: String,
     pub(crate) group: String,
     pub(crate) receipt_handle: String,
     pub(crate) invisible: Duration,
-    /// The consumer did not try: the next delivery is not a further attempt.
+    /// Whether the consumer did not process the message, so that the next delivery does not count
+    /// as another attempt.
     pub(crate) suspend: bool,
 }
 
@@ -108,12 +111,12 @@ impl Call for ChangeInvisible {
                 Ok(handle::encode(&wire::Receipt { nonce, ..receipt }, node.raft.broker_group_id()))
             }
             CommandReply::Rejected(rejection) => Err(rejection.into()),
-            other => panic!("a change of the invisible duration was answered with {other:?}"),
+            other => panic!("unexpected reply to an invisible time change: {other:?}"),
         }
     }
 }
 
-/// Moves a delivery to the dead letters of its group.
+/// A request to move an in-flight message to its group's dead-letter topic.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct GiveUp {
     pub(crate) topic: String,
@@ -144,7 +147,8 @@ impl Call for GiveUp {
     }
 }
 
-/// The caller ends: what is kept for it becomes visible, and its subscriptions to lite topics end.
+/// A notification that the client is shutting down. The deliveries that it owns become visible, and
+/// its lite topic subscriptions are removed.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Leave;
 
@@ -156,7 +160,8 @@ impl Call for Leave {
         Subject::default()
     }
 
-    /// Elsewhere: what is left becomes visible after its time.
+    /// If a proposal fails, the remaining deliveries become visible when their invisible time
+    /// expires.
     async fn carry_out(&self, node: &Node, caller: &Caller) -> Result<(), Failure> {
         let client_id = &caller.client_id;
         node.clients.seen(client_id, caller.access.user.as_deref())?;
@@ -166,7 +171,8 @@ impl Call for Leave {
             visible_at_ms: clock::now_ms(),
         });
         loop {
-            // Most clients hold nothing, and many may leave at once.
+            // Avoid a log entry if the client holds nothing. That is the usual case, and many
+            // clients may shut down at once.
             let count = node.state.read().consumptions.held_count(client_id).min(RELEASED_MAX);
             if count == 0 {
                 return Ok(());
@@ -189,7 +195,8 @@ fn ids(node: &Node, group: &str, topic: &str) -> Result<(u32, u32), Refusal> {
     Ok((node.group_id(group)?, topic_id))
 }
 
-/// The receipt in a handle, if it is one of this group and topic. Another broker group may have the same ids.
+/// Decodes a receipt handle and checks that it belongs to this group, topic and broker group.
+/// Another broker group may use the same group and topic ids.
 fn receipt(node: &Node, ids: (u32, u32), receipt_handle: &str) -> Result<wire::Receipt, Refusal> {
     let found = handle::decode_with_maker(receipt_handle).filter(|(receipt, maker)| {
         (receipt.group_id, receipt.topic_id) == ids && *maker == node.raft.broker_group_id()

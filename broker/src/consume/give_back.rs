@@ -1,7 +1,9 @@
-//! Messages that a classic consumer could not process: it reads them again from the retries of its group, later each time,
-//! and in the end they are dead letters.
+//! Retries for messages that a remoting consumer failed to process (`CONSUMER_SEND_MSG_BACK` in
+//! RocketMQ).
 //!
-//! Each is a new message with the record of the old one, since the consumer has moved on in its queue.
+//! The message goes to the group's retry topic with a delay that grows with each attempt, and
+//! finally to the dead-letter topic. Each retry is stored as a new message with a copy of the
+//! record, because the consumer has already moved past the original offset.
 
 use std::time::Duration;
 
@@ -27,7 +29,8 @@ use crate::state::command::Command;
 use crate::state::command::NewMessage;
 use crate::state::command::Release;
 
-/// Delays that classic clients choose by their number, from 1.
+/// The delays that remoting clients select by level, starting at level 1. These are the defaults of
+/// RocketMQ's `messageDelayLevel`.
 pub(crate) const DELAY_LEVELS: [Duration; 18] = {
     const fn seconds(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
@@ -54,21 +57,23 @@ pub(crate) const DELAY_LEVELS: [Duration; 18] = {
     ]
 };
 
-/// Delay level of the first retry: 10 s.
+/// The delay level of the first retry (10 s).
 const FIRST_LEVEL: usize = 3;
 
-/// Gives a message back. Repeating it changes nothing, unless the leader changed meanwhile.
+/// A request to retry or dead-letter a message. It is idempotent unless the leader changes between
+/// attempts.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct GiveBack {
     pub(crate) group: String,
-    /// Where it was read.
+    /// The topic from which the message was consumed.
     pub(crate) topic: String,
     pub(crate) queue_id: u32,
     pub(crate) offset: u64,
-    /// When it is tried again: see [`DELAY_LEVELS`]. 0: the later, the more often it was tried. Below: never, it is a dead
-    /// letter.
+    /// The retry delay as a level in [`DELAY_LEVELS`]. With 0, the delay grows with the retry
+    /// count. A negative level dead-letters the message.
     pub(crate) delay_level: i32,
-    /// Times after which it is a dead letter. `None`: as the group says.
+    /// The number of retries after which the message is dead-lettered. `None` uses the group's
+    /// limit.
     pub(crate) retries_max: Option<u32>,
 }
 
@@ -91,14 +96,15 @@ impl Call for GiveBack {
         };
         let entry = node.index_entry(topic_id, self.queue_id, self.offset).await;
         if entry.is_none() && node.state.read().compacted.contains(&topic_id) {
-            // It was replaced by a newer message with its key.
+            // Compaction replaced the message with a newer one that has the same key.
             return Ok(());
         }
-        // Clients send what retention has deleted to the retries themselves.
+        // If retention has deleted the message, the client sends it to the retry topic itself.
         let entry = entry.ok_or(Refusal::Unreadable(self.offset))?;
         let read = node.read_one(&entry).await;
         let message = read.map_err(|_| Refusal::Unreadable(self.offset))?.into_message();
-        // Of a redriven message they are those before it was a dead letter.
+        // Ignore the count outside retry topics: a redriven message still has the count from before
+        // it was dead-lettered.
         let tried = if self.topic.starts_with(names::RETRY_PREFIX) { message.retries } else { 0 };
         let retries = tried.saturating_add(1);
         let retries_max = self.retries_max.unwrap_or(attempts_max.saturating_sub(1));
@@ -112,8 +118,9 @@ impl Call for GiveBack {
         let release =
             delay.map_or(Release::AtOnce, |delay| Release::At(now_ms + delay.as_millis() as u64));
         let key_hashes = command::key_hashes(&message.keys);
-        // The same each time it is given back for the same attempt, and another one after a reset. Nodes that have restarted
-        // have others, so that a call which the next leader repeats may add a second retry: that does less harm than none.
+        // The id deduplicates repeated requests for the same attempt, and changes after an offset
+        // reset. `reset_at` differs on nodes that have restarted, so a request that is retried on
+        // the next leader may add a second retry. That is less harmful than losing the retry.
         let (queue_id, offset) = (self.queue_id, self.offset);
         let message_id = format!("{topic_id}-{queue_id}-{offset}-{reset_at}").into();
         let record = Record::new(wire::Message { retries, ..message });
@@ -153,10 +160,12 @@ impl GiveBack {
     }
 }
 
-/// Id of a topic whose name only the broker gives; it is created if it does not exist. For the leader.
+/// Returns the id of a topic whose name is reserved for the broker, such as a retry or dead-letter
+/// topic, and creates the topic if necessary. Must run on the leader.
 ///
 /// # Errors
-/// Elsewhere: it may exist now.
+/// Returns `Failure::Refused` if the creation is rejected, or `Failure::Elsewhere` if the proposal
+/// fails, in which case the topic may have been created.
 pub(crate) async fn own_topic(node: &Node, name: &str) -> Result<u32, Failure> {
     if let Ok(topic_id) = node.topic_id(name) {
         return Ok(topic_id);
@@ -169,10 +178,10 @@ pub(crate) async fn own_topic(node: &Node, name: &str) -> Result<u32, Failure> {
     });
     match node.proposer.propose(&command).await? {
         CommandReply::Topic(topic) => Ok(topic.id),
-        // Somebody else was faster.
+        // A concurrent request created the topic first.
         CommandReply::Rejected(Rejection::Exists(_)) => Ok(node.topic_id(name)?),
         CommandReply::Rejected(rejection) => Err(rejection.into()),
-        other => panic!("the creation of a topic was answered with {other:?}"),
+        other => panic!("unexpected reply to a topic creation: {other:?}"),
     }
 }
 
@@ -197,7 +206,8 @@ mod tests {
         for (tried, wanted) in (0..).zip([10, 30].into_iter().chain(minutes.map(|it| it * 60))) {
             assert_eq!(seconds(0, tried), Some(wanted), "after {tried} retries");
         }
-        // The client names a level. Below 0 it wants a dead letter.
+        // An explicit level overrides the retry count, and a negative level dead-letters the
+        // message.
         let named = [1, 5, 18, 19, -1].map(|level| seconds(level, 7));
         assert_eq!(named, [Some(1), Some(60), Some(7200), Some(7200), None]);
     }

@@ -1,9 +1,11 @@
-//! Lite topics: made when somebody names them, subscribed to, forgotten when idle.
+//! The lifecycle of lite topics: creation on first use, subscriptions, and expiry when idle.
 //!
-//! Subscriptions are replicated, so that a new leader knows at once who wants what; clients say all of
-//! theirs again every 30 s. Only the difference is written, a large one in several commands.
+//! A lite topic is a named queue inside a parent topic. Subscriptions are replicated, so a new
+//! leader knows them immediately. Clients resend their complete subscription set every 30 s; only
+//! the difference is written, split into several commands if it is large.
 //!
-//! Not here: who is handed what (`lite`), the last word on quotas (`state::apply`).
+//! The dispatcher selects the messages for each subscriber, and `state::apply` makes the
+//! authoritative quota checks.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -34,30 +36,36 @@ use crate::state::State;
 use crate::state::command::CHANGES_MAX;
 use crate::state::command::Command;
 
-/// Lite topics of one parent that one look forgets, and the commands that it may take for that.
+/// The number of idle lite topics per parent at which a sweep stops searching.
 const EXPIRED_MAX: usize = 10_000;
+/// The maximum number of expiry commands per parent topic and sweep.
 const EXPIRE_COMMANDS_MAX: usize = 100;
-/// Subscriptions that one command adds, and that it removes.
+/// The maximum number of added subscriptions per command. The same limit applies to removed ones.
 const NAMES_MAX: usize = CHANGES_MAX / 2;
-/// Bytes of the names that a call adds. What adds more takes room on the disks as messages do: the reserve is for small commands.
+/// The size in bytes of added names above which a request must reserve disk space, like a send. The
+/// disk reserve is meant only for small commands.
 const NAMES_BYTES_MAX: usize = 64 << 10;
-/// Subscriptions of all clients. Each takes memory on every node, and anybody can make up client ids.
+/// The maximum number of subscriptions across all clients. Each takes memory on every node, and a
+/// client can invent any number of client ids.
 const SUBSCRIPTIONS_MAX: usize = 1_000_000;
-/// Clients whose subscriptions one look takes away.
+/// The maximum number of departed clients whose subscriptions one sweep removes.
 const GONE_MAX: usize = 256;
-/// A new leader has not heard of every client that lives yet.
+/// The time that a new leader waits before it removes subscriptions, because it does not yet know
+/// every live client.
 const LEADING_FOR: Duration = Duration::from_secs(30);
 
-/// Queue ids of lite topics by name; those that are new are made.
+/// Returns the queue ids of the named lite topics, and creates any that do not exist.
 ///
 /// # Errors
-/// Refused: the parent has as many as it may. Elsewhere: some may have been made, which does no harm.
+/// Returns `Failure::Refused` if the parent topic's quota would be exceeded. Returns
+/// `Failure::Elsewhere` if a proposal fails; some lite topics may have been created by then, which
+/// is harmless.
 pub(crate) async fn queue_ids(
     node: &Node,
     topic_id: u32,
     names: &BTreeSet<String>,
 ) -> Result<BTreeMap<String, u32>, Failure> {
-    // As in nearly every send.
+    // Fast path: almost no send names a lite topic.
     if names.is_empty() {
         return Ok(BTreeMap::new());
     }
@@ -75,7 +83,8 @@ pub(crate) async fn queue_ids(
     }
 }
 
-/// Refuses new lite topics before the first of several commands has made some of them.
+/// Checks the quota for all new lite topics up front, so that a request that spans several commands
+/// is not partially applied.
 fn check_topic_quota(node: &Node, topic_id: u32, new: usize) -> Result<(), Rejection> {
     node.state.read().topics.get(&topic_id).map_or(Ok(()), |topic| topic.check_lite_quota(new))
 }
@@ -97,16 +106,16 @@ fn known(
     (known, new)
 }
 
-/// Makes the subscriptions of the caller to lite topics of one parent what it says.
+/// A request to update the caller's subscriptions to the lite topics of one parent topic.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SubscribeLite {
     pub(crate) group: String,
     pub(crate) topic: String,
-    /// `added` is all that it subscribes to.
+    /// Whether `added` is the client's complete subscription set.
     pub(crate) complete: bool,
     pub(crate) added: Vec<String>,
     pub(crate) removed: Vec<String>,
-    /// Where the group is to begin in what is added. None: where it was.
+    /// The group's start position in the added lite topics. `None` keeps its current position.
     pub(crate) start: Option<Start>,
 }
 
@@ -116,9 +125,9 @@ pub(crate) enum Start {
     Begin,
     End,
     Offset(u64),
-    /// Number of messages before the end.
+    /// The given number of messages before the end.
     Last(u64),
-    /// The first message that was stored at this time or later, in milliseconds since 1970.
+    /// The first message stored at or after this Unix time in milliseconds.
     Time(u64),
 }
 
@@ -164,18 +173,22 @@ impl Call for SubscribeLite {
                         other => other.into(),
                     }));
                 }
-                other => panic!("a subscription to lite topics was answered with {other:?}"),
+                other => panic!("unexpected reply to a lite topic subscription: {other:?}"),
             }
         }
         Ok(())
     }
 }
 
-/// What has to be added and removed so that everything is as the client says. The state is unlocked between steps, since
-/// the client may name very many; if something changes meanwhile, it says all of them again soon.
+/// Computes the subscriptions to add and remove so that the state matches the request.
+///
+/// The state lock is released between steps, because a request can name many lite topics. The
+/// client's next periodic sync corrects the effects of a concurrent change.
 ///
 /// # Errors
-/// Also when all of it is over a quota: `apply` sees one part at a time.
+/// Fails if the topic or group does not exist, if the topic is not a lite parent, or if the whole
+/// change exceeds a quota. The state machine cannot check the total, because it sees one command at
+/// a time.
 fn difference(
     node: &Node,
     wanted: &SubscribeLite,
@@ -210,7 +223,8 @@ fn difference(
             return None;
         };
         unwanted.remove(&queue_id);
-        // Its client has not heard yet that another one took it.
+        // In an exclusive group, a full sync must not reclaim a lite topic. The client may not yet
+        // know that another client has taken it over.
         let is_taken = is_exclusive
             && wanted.complete
             && state
@@ -237,18 +251,18 @@ fn difference(
     })
 }
 
-/// Queue ids of the lite topics to which a client subscribes.
+/// Returns the queue ids of the lite topics that a client subscribes to.
 fn own<'a>(state: &'a State, ids: (u32, u32), client_id: &str) -> Option<&'a BTreeSet<u32>> {
     state.consumptions.get(&ids)?.lite.of_client(client_id)
 }
 
-/// A copy of them.
+/// Returns a copy of the queue ids of the lite topics that a client subscribes to.
 fn all_own(node: &Node, ids: (u32, u32), client_id: &str) -> Vec<u32> {
     let state = node.state.read();
     own(&state, ids, client_id).into_iter().flatten().copied().collect()
 }
 
-/// What ends the subscriptions of a client to these lite topics.
+/// Builds the change that unsubscribes a client from these lite topics.
 fn removal(
     node: &Node,
     ids: (u32, u32),
@@ -263,7 +277,8 @@ fn removal(
     wire::SubscribeLite { group_id, topic_id, client_id, removed, ..Default::default() }
 }
 
-/// The commands for it. Each both adds and removes, so that a client that replaces some stays within its quota.
+/// Splits a subscription change into commands. Each command both adds and removes, so that a client
+/// that replaces subscriptions stays within its quota.
 fn parts(whole: &wire::SubscribeLite) -> Vec<Command> {
     let (mut added, mut removed) = (whole.added.chunks(NAMES_MAX), whole.removed.chunks(NAMES_MAX));
     let parts = (0..added.len().max(removed.len())).map(|_| wire::SubscribeLite {
@@ -275,7 +290,8 @@ fn parts(whole: &wire::SubscribeLite) -> Vec<Command> {
     parts.map(Command::SubscribeLite).collect()
 }
 
-/// Tells clients that a lite topic is another one's now, so that they do not ask for it again.
+/// Notifies clients that another client has taken over a lite topic, so that they do not subscribe
+/// to it again.
 async fn tell_displaced(node: Node, displaced: Vec<(Arc<str>, String)>) {
     for (client_id, lite_topic) in displaced {
         let recipient = Recipient::Client(client_id.to_string());
@@ -283,13 +299,13 @@ async fn tell_displaced(node: Node, displaced: Vec<(Arc<str>, String)>) {
     }
 }
 
-/// Takes away subscriptions of clients that are gone, and forgets lite topics that nobody uses.
+/// Removes the subscriptions of departed clients and expires idle lite topics.
 pub(crate) async fn sweep(node: &Node, leading_for: Duration) {
     if leading_for > LEADING_FOR {
         for (ids, client_id) in node.reading(gone).await.unwrap_or_default() {
             let whole = removal(node, ids, &client_id, &all_own(node, ids, &client_id));
             for command in parts(&whole) {
-                // It may have come back. After an error the next sweep does it.
+                // The client may have reconnected. After a failed proposal, the next sweep retries.
                 if node.clients.is_alive(&client_id)
                     || node.proposer.propose(&command).await.is_err()
                 {
@@ -328,12 +344,13 @@ fn gone(node: &Node) -> Vec<((u32, u32), String)> {
     }
 }
 
-/// Lite topics that nobody uses, by parent, in parts that one command forgets.
+/// Returns the idle lite topics as (parent topic id, queue ids), in batches that each fit one
+/// command.
 fn idle(node: &Node) -> Vec<(u32, Vec<u32>)> {
     let parents = node.state.in_topics(|topic| topic.is_lite().then_some(topic.record.id));
     let mut idle = Vec::new();
     for topic_id in parents {
-        // Each goes, and so does the cursor of every group in it.
+        // Expiring a lite topic also deletes every group's cursor in it.
         let changes = 1 + node.state.read().consumptions.of_topic(topic_id).count();
         let count = (CHANGES_MAX / changes).max(1);
         let queue_ids = idle_of(node, topic_id);
@@ -366,7 +383,8 @@ mod tests {
     use super::*;
     use crate::broker::assemble_alone;
 
-    /// Creates topic `t` (1), which has at most 1,000 lite topics and forgets idle ones at once.
+    /// Creates parent topic `t` (id 1), which allows 1,000 lite topics and expires idle ones almost
+    /// immediately.
     async fn create_parent(node: &Node) {
         node.until_leading().await;
         let topic = wire::CreateTopic {
@@ -424,11 +442,11 @@ mod tests {
             assert_eq!(node.state.read().consumptions.lite_subscription_count, numbers.len());
             assert_eq!(BTreeSet::from_iter(left), named(numbers));
         }
-        assert!(commands(0..601).is_none(), "too many for the client");
-        assert!(commands(600..1001).is_none(), "too many for the topic");
+        assert!(commands(0..601).is_none(), "the per-client quota is exceeded");
+        assert!(commands(600..1001).is_none(), "the per-topic quota is exceeded");
         node.state.write().consumptions.lite_subscription_count = SUBSCRIPTIONS_MAX - 10;
         assert!(commands(0..10).is_some());
-        assert!(commands(0..11).is_none(), "too many of all clients");
+        assert!(commands(0..11).is_none(), "the global subscription limit is exceeded");
         raft.shutdown().await;
     }
 }

@@ -1,4 +1,4 @@
-//! Queues that one classic consumer has for itself while it reads them in order.
+//! Exclusive queue locks for remoting clients that consume in order.
 
 use std::time::Duration;
 
@@ -16,26 +16,27 @@ use crate::node::Node;
 use crate::state::CommandReply;
 use crate::state::command::Command;
 
-/// A client that has not heard from the broker for 30 s takes its queues for lost, and stops. Until then nobody else may
-/// have them; the rest is for the way of the answer.
+/// The lifetime of a queue lock. A client treats a lock as lost and stops consuming 30 s after the
+/// last renewal, so no other client may get the queue before then. The remaining time allows for
+/// the response latency.
 const LOCKED_FOR: Duration = Duration::from_secs(40);
-/// Queues of one command: each is a write that others wait for.
+/// The maximum number of queues per command. Each queue is a write that delays other commands.
 const QUEUES_MAX: usize = 256;
 
-/// Gives the caller queues for itself, or takes them back.
+/// A request to acquire, renew or release a client's exclusive locks on queues.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct LockQueues {
     pub(crate) group: String,
-    /// As the client calls itself.
+    /// The id that the client reports for itself.
     pub(crate) client_id: String,
-    /// Topics and queue ids.
+    /// The topic name and queue id of each queue.
     pub(crate) queues: Vec<(String, u32)>,
     pub(crate) release: bool,
 }
 
 impl Call for LockQueues {
     const NAME: &'static str = "lock-queues";
-    /// Whether it has each of them.
+    /// Whether the client holds the lock, for each queue.
     type Answer = Vec<bool>;
 
     fn subject(&self) -> Subject<'_> {
@@ -73,7 +74,7 @@ impl Call for LockQueues {
             match node.proposer.propose(&command).await? {
                 CommandReply::Locked(some) => locked.extend(some),
                 CommandReply::Rejected(rejection) => return Err(rejection.into()),
-                other => panic!("a lock was answered with {other:?}"),
+                other => panic!("unexpected reply to a lock command: {other:?}"),
             }
         }
         Ok(locked)

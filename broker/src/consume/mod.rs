@@ -1,9 +1,18 @@
-//! What consumers ask for: messages, in two ways, and what became of them.
+//! Request handlers for consumers, independent of the wire protocol.
 //!
-//! A *receive* hands messages out to the members of a group, and the broker follows each one until it is
-//! acknowledged. A *pull* only reads: the consumer holds its offset itself, and commits it.
+//! The broker supports two consumption models:
 //!
-//! Not here: which messages a receive gets (`lanes`).
+//! - With [`Receive`] (pop), the broker assigns messages to the members of a group and tracks each
+//!   delivery until it is acknowledged ([`Ack`]) or dead-lettered.
+//! - With [`Pull`], the broker only reads. The consumer tracks its offset and commits it
+//!   ([`CommitOffset`]), locks queues for ordered consumption ([`LockQueues`]), and sends failed
+//!   messages back for a retry ([`GiveBack`]).
+//!
+//! Each request type implements `Call` and is handled asynchronously on the leader; only pulls of a
+//! backlog can be read on a follower. Changes to consumer state are replicated through the Raft
+//! log. A request may be retried after a leader change, so every handler must tolerate duplicates.
+//!
+//! The dispatchers (`Lane`) decide which messages a receive request gets.
 
 pub(crate) mod ack;
 mod give_back;
@@ -50,18 +59,20 @@ use crate::metrics::Counted;
 use crate::node::Node;
 use crate::state::IndexEntry;
 
-/// Left of the deadline of a call that waits, for the answer to travel.
+/// The time that a long-polling request reserves before its deadline for the response to reach the
+/// client.
 pub(crate) const ANSWER_RESERVE: Duration = Duration::from_millis(200);
 
-/// A message and where it lies.
+/// A message together with its position in a queue.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Placed {
     pub(crate) message: Record,
     pub(crate) queue_id: u32,
     pub(crate) offset: u64,
-    /// When it came into the queue, in milliseconds since 1970.
+    /// The time at which the message entered the queue, as Unix time in milliseconds.
     pub(crate) stored_ms: u64,
-    /// It lies among the dead letters of a group, and was sent to another topic.
+    /// Whether the message is in a group's dead-letter topic and was originally sent to another
+    /// topic.
     pub(crate) is_dead_letter: bool,
 }
 
@@ -72,12 +83,14 @@ impl Placed {
     }
 }
 
-/// How long a call may wait that is to wait for `asked`.
+/// Returns the requested long-polling time, capped so that the response arrives before the
+/// deadline.
 fn waiting_time(caller: &Caller, asked: Duration) -> Duration {
     asked.min(caller.remaining().saturating_sub(ANSWER_RESERVE))
 }
 
-/// Counts messages that go to a consumer, for the first time or again. `ids` are those of group and topic.
+/// Records metrics for delivered messages. `ids` is (group id, topic id), and `messages` yields the
+/// size of each message in bytes.
 fn count_out(node: &Node, ids: (u32, u32), is_retry: bool, messages: impl Iterator<Item = u64>) {
     let (count, bytes) = messages.fold((0, 0), |(count, sum), bytes| (count + 1, sum + bytes));
     if count == 0 {
@@ -89,13 +102,14 @@ fn count_out(node: &Node, ids: (u32, u32), is_retry: bool, messages: impl Iterat
     node.traffic.gave(ids, count, bytes);
 }
 
-/// Why a consumer does not get the message at `offset`.
+/// Converts a failure to read the message at `offset` into the error for the consumer, and logs
+/// local failures.
 fn unreadable(error: &ReadError, offset: u64) -> Refusal {
     if let ReadError::Remote(text) = error {
-        // The node reports it as trouble, once for all messages.
+        // The node reports an object store failure once, rather than for every message.
         return Refusal::Unavailable(text.clone());
     }
-    tracing::error!(%error, offset, "could not read a message");
+    tracing::error!(%error, offset, "failed to read a message");
     metrics::counter!("raftmq_unreadable_messages_total").increment(1);
     Refusal::Unreadable(offset)
 }

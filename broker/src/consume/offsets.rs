@@ -1,4 +1,4 @@
-//! Offsets of consumers that hold them themselves: where a queue begins and ends, and how far a group is.
+//! Offset requests of pull consumers: queue bounds, and reading and committing a group's offsets.
 
 use futures::future::join_all;
 use raftmq_proto::raftmq as wire;
@@ -21,7 +21,7 @@ use crate::state::CommandReply;
 use crate::state::Queue;
 use crate::state::command::Command;
 
-/// A queue of a topic, as it was found by name.
+/// A queue that was resolved from its topic name and queue id.
 pub(super) struct Found {
     pub(super) topic_id: u32,
     pub(super) queue_id: u32,
@@ -39,32 +39,34 @@ pub(super) fn find_queue(node: &Node, topic: &str, queue_id: i64) -> Result<Foun
     Ok(Found { topic_id: found.record.id, queue_id: queue_id as u32, queue })
 }
 
-/// `offset`, if the queue has it or ends there.
+/// Checks that `offset` is within the queue or at its end, and returns it.
 pub(super) fn within(offset: i64, queue: Queue) -> Result<u64, Refusal> {
     let Queue { min, max, .. } = queue;
     let found = u64::try_from(offset).ok().filter(|offset| (min..=max).contains(offset));
     found.ok_or(Refusal::OffsetOutside { offset, min, max })
 }
 
-/// What is read afterwards holds everything that was acknowledged before.
+/// Confirms leadership with a quorum, so that subsequent reads reflect every acknowledged write.
 async fn confirm(node: &Node) -> Result<(), Failure> {
     let confirmed = node.raft.confirm_leadership().await;
     confirmed.map_err(|_| Failure::Elsewhere(ProposeError::NotLeader))
 }
 
-/// Where a group resumes in a queue.
+/// A request for the offset at which a consumer group resumes in a queue.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct GetOffset {
     pub(crate) topic: String,
     pub(crate) group: String,
     pub(crate) queue_id: i64,
-    /// Wherever the group begins, it reads a topic that came after it from the beginning: it never missed that one.
+    /// Whether a group without an offset starts at 0 if the topic is not older than the group,
+    /// regardless of its start position. Such a topic has no messages that predate the group.
     pub(crate) whole_if_younger: bool,
 }
 
 impl Call for GetOffset {
     const NAME: &'static str = "get-offset";
-    /// A classic consumer asks this first, of the topic with the retries of its group too.
+    /// This is the first request of a remoting consumer, also for its group's retry topic, so the
+    /// topic and group may not exist yet.
     const CREATES: bool = true;
     type Answer = u64;
 
@@ -77,7 +79,8 @@ impl Call for GetOffset {
         confirm(node).await?;
         let Found { topic_id, queue_id, .. } = find_queue(node, &self.topic, self.queue_id)?;
         let group_id = node.group_id(&self.group)?;
-        // Who takes over a queue goes on where the last pull said.
+        // Flush the offsets buffered from pulls, so that a member that takes over the queue resumes
+        // at the latest one.
         if let Some(noted) = node.commits.take((group_id, topic_id)) {
             commit_noted(node, (group_id, topic_id), noted).await?;
         }
@@ -100,26 +103,29 @@ impl Call for GetOffset {
 }
 
 impl GetOffset {
-    /// Stores where the group begins in all queues of the topic, before the first of its classic members reads one of them.
-    /// A member that takes over a queue before the first commit begins there as well.
+    /// Stores the group's initial offsets in all queues of the topic before any remoting member
+    /// reads one. A member that takes over a queue before the first commit then starts at the same
+    /// offset.
     async fn begin(&self, node: &Node, caller: &Caller) -> Result<(), Failure> {
         let Some(start) = node.clients.start(&caller.client_id, &self.group) else { return Ok(()) };
         let Some(first) = self.beginnings(node, start) else { return Ok(()) };
         let term = node.leading_term().ok_or(ProposeError::NotLeader)?;
         let ids = (first.group_id, first.topic_id);
         let lane = node.lanes.lane(term, ids);
-        // Another member may be doing the same. An error means that the semaphore was closed, which nobody does.
+        // Serialize with other members that are doing the same. Acquiring fails only if the
+        // semaphore is closed, which never happens.
         let _turn = lane.reading.acquire().await;
         if let Some(beginnings) = self.beginnings(node, start) {
             node.proposer.propose(&Command::SetOffsets(beginnings)).await?;
-            // Classic consumers read their queues without one.
+            // Pull consumers do not need the dispatcher.
             node.lanes.forget(ids);
         }
         Ok(())
     }
 
-    /// Where the group begins in the queues for which it has no offset. `None`: it has one for this queue, or begins at a
-    /// time that only the client knows.
+    /// Returns the initial offsets for the queues in which the group has none. Returns `None` if
+    /// the requested queue already has an offset, or if the group starts at a timestamp that only
+    /// the client knows.
     fn beginnings(&self, node: &Node, start: Start) -> Option<wire::SetOffsets> {
         let state = node.state.read();
         let (group, topic) = (state.group(&self.group)?, state.topic(&self.topic)?);
@@ -140,14 +146,16 @@ impl GetOffset {
     }
 }
 
-/// Sets the offset of a group in a queue. If the offset goes back, the deliveries that its members hold there are forgotten.
+/// A request to set a group's offset in a queue. Moving the offset backwards discards the group's
+/// in-flight deliveries in that queue.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct CommitOffset {
     pub(crate) topic: String,
     pub(crate) group: String,
     pub(crate) queue_id: i64,
     pub(crate) offset: i64,
-    /// The caller is a classic client that is a member of the group or was one, and so is no tool.
+    /// Whether the caller is a remoting client that is or was a member of the group, as opposed to
+    /// an admin tool.
     pub(crate) has_joined: bool,
 }
 
@@ -180,8 +188,8 @@ impl Call for CommitOffset {
 }
 
 impl CommitOffset {
-    /// Whether others say how far the group is: another member reads the queue in order now, or the caller has left the
-    /// group and would set the remaining members back.
+    /// Returns whether the commit must be ignored: either another member now holds the queue lock,
+    /// or the caller has left the group and would rewind the remaining members.
     fn is_late(&self, node: &Node, caller: &Caller) -> bool {
         let state = node.state.read();
         let group_id = state.group(&self.group).map(|group| group.id);
@@ -196,13 +204,13 @@ impl CommitOffset {
         }
         let progress = consumption.and_then(|it| it.progress(self.queue_id as u32));
         let goes_back = progress.is_some_and(|it| (self.offset as u64) < it.commit_offset());
-        // Tools are no members either, and may set a group back.
+        // Admin tools are not members either, but they may rewind a group.
         self.has_joined && goes_back && node.clients.is_divided(&self.group)
     }
 }
 
-/// The command that sets the offset of a group. `None`: the group has this offset already; most consumers commit the same
-/// one again and again.
+/// Builds the command that sets a group's offset. Returns `None` if the offset is unchanged, which
+/// is common because most consumers commit the same offset repeatedly.
 fn commit(node: &Node, group_id: u32, found: &Found, offset: u64) -> Option<Command> {
     let Found { topic_id, queue_id, .. } = *found;
     let goes_back = {
@@ -221,14 +229,16 @@ fn commit(node: &Node, group_id: u32, found: &Found, offset: u64) -> Option<Comm
     })
 }
 
-/// The command that moves a group forward.
+/// Builds the command that advances a group's offsets.
 fn forward((group_id, topic_id): (u32, u32), queues: Vec<wire::QueueOffset>) -> Command {
     Command::CommitOffsets(wire::CommitOffsets { group_id, topic_id, queues })
 }
 
-/// Notes how far a pull says that its group is, for [`commit_pulled`]: a log entry for each pull would cost more than the
-/// pull. Only the first offset in a queue is stored at once: without one, a member that takes over the queue would begin at
-/// its end.
+/// Buffers the commit offset of a pull request until [`commit_pulled`] runs, because a log entry
+/// per pull would cost more than the pull itself.
+///
+/// The group's first offset in a queue is stored immediately. Without it, a member that takes over
+/// the queue would start at the end.
 pub(super) async fn commit_soon(
     node: &Node,
     group_id: u32,
@@ -254,8 +264,8 @@ pub(super) async fn commit_soon(
     Ok(())
 }
 
-/// Commits what pulls have said since the last time, with one command for all queues of a group in a topic. If that fails,
-/// the next pulls say it again.
+/// Commits the offsets buffered from pull requests, with one command per group and topic. Failures
+/// are ignored, because later pulls send the offsets again.
 pub(crate) async fn commit_pulled(node: &Node) {
     let all = node.commits.take_all().into_iter();
     join_all(all.map(|(ids, noted)| commit_noted(node, ids, noted))).await;
@@ -263,7 +273,7 @@ pub(crate) async fn commit_pulled(node: &Node) {
 
 async fn commit_noted(node: &Node, ids: (u32, u32), noted: Noted) -> Result<(), Failure> {
     let queues = node.state.read().consumptions.get(&ids).map_or(Vec::new(), |consumption| {
-        // Otherwise it would undo a reset.
+        // Discard offsets that were buffered before a reset, because they would undo it.
         let offsets = noted.offsets.into_iter().filter(|_| consumption.reset_at == noted.reset_at);
         let is_ahead = |(queue_id, offset): &(u32, u64)| {
             consumption.progress(*queue_id).is_some_and(|it| it.next_offset < *offset)
@@ -282,11 +292,11 @@ async fn commit_noted(node: &Node, ids: (u32, u32), noted: Noted) -> Result<(), 
 pub(crate) enum Position {
     Begin,
     End,
-    /// The first message that was stored at this time or later, in milliseconds since 1970.
+    /// The first message stored at or after this Unix time in milliseconds.
     Time(u64),
 }
 
-/// The offset of a position in a queue.
+/// A request for the offset that corresponds to a position in a queue.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct QueryOffset {
     pub(crate) topic: String,

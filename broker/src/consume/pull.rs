@@ -1,9 +1,11 @@
-//! Pulling: a consumer that holds its offsets itself reads a queue from where it says.
+//! Pull consumption: the consumer tracks its offsets and reads a queue from an offset that it
+//! chooses.
 //!
-//! Nothing is handed out: a pull changes no state, any number of consumers may read the same messages,
-//! and only a commit moves a group's cursor. Broadcasting is built on this.
+//! A pull creates no in-flight deliveries. Any number of consumers may read the same messages, and
+//! only an offset commit moves a group's cursor. Broadcast consumption relies on this.
 //!
-//! A follower reads a backlog itself, and only tells the leader ([`NotePull`]).
+//! A follower serves a backlog from its local log and only reports the read to the leader
+//! ([`NotePull`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,17 +41,18 @@ use crate::state::IndexEntry;
 use crate::state::Queue;
 use crate::state::Topic;
 
-/// Longest time between two looks of a waiting pull; arrivals wake it earlier.
+/// The maximum interval between polls of a waiting pull. New messages wake it earlier.
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
-/// Index entries looked at in one pull.
+/// The maximum number of index entries that one read scans.
 const SCANNED_MAX: usize = 2048;
-/// Bytes of messages after which an answer takes no more.
+/// The size in bytes at which no more messages are added to a response.
 const ANSWER_BYTES_MAX: usize = 2 << 20;
-/// Longest time for a follower to read messages. If its disk is slower, it leaves all pulls to the leader for a while.
+/// The timeout for a read on a follower.
 const FOLLOWER_READS_WITHIN: Duration = Duration::from_millis(200);
+/// The period for which a follower forwards all pulls to the leader after a read has timed out.
 const LEADER_READS_FOR: Duration = Duration::from_secs(30);
 
-/// Reads messages from an offset on; waits when there are none.
+/// A request to read messages starting at an offset. It long-polls if there are none.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Pull {
     pub(crate) topic: String,
@@ -57,53 +60,56 @@ pub(crate) struct Pull {
     pub(crate) queue_id: i64,
     pub(crate) offset: i64,
     pub(crate) filter: Filter,
-    /// 1 to 32.
+    /// The maximum number of messages, from 1 to 32.
     pub(crate) count: usize,
-    /// Longest wait for the first message.
+    /// The maximum time to wait for the first message.
     pub(crate) wait: Duration,
-    /// How far the group is in this queue, if the consumer says so with its pull.
+    /// The group's commit offset in this queue, if the consumer piggybacks one on the pull.
     pub(crate) commit: Option<u64>,
-    /// Log index that the node had applied when the consumer said so. A pull is repeated at the next leader, and must not
-    /// undo a reset that came meanwhile.
+    /// The applied log index of the receiving node when the request arrived. A pull is retried on
+    /// the next leader, and its commit must not undo an offset reset that happened after this
+    /// index.
     pub(crate) commit_at: Option<u64>,
 }
 
-/// What a pull found.
+/// The response to a pull request.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Pulled {
     pub(crate) messages: Vec<Placed>,
-    /// Where the next pull starts.
+    /// The offset at which the next pull starts.
     pub(crate) next_offset: u64,
     pub(crate) topic_id: u32,
-    /// Where the queue begins and ends.
+    /// The first offset of the queue.
     pub(crate) min_offset: u64,
+    /// The end offset of the queue (exclusive).
     pub(crate) max_offset: u64,
 }
 
 impl Pulled {
-    /// Bytes of each message.
+    /// Returns the size of each message in bytes.
     fn sizes(&self) -> impl Iterator<Item = u64> {
         self.messages.iter().map(|it| it.message.bytes().len() as u64)
     }
 }
 
-/// Tells the leader what a follower has read for a pull. The answer says whether the consumer may have it: the follower
-/// may not know yet that the topic was recreated, or that the group has a limit.
+/// A follower's report to the leader of the messages that it read for a pull. The response is
+/// whether the follower may deliver them, since it may not yet know that the topic was recreated or
+/// that the group has a rate limit.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct NotePull {
     pull: Pull,
     topic_id: u32,
-    /// Bytes of each message.
+    /// The size of each message in bytes.
     pub(crate) sizes: Vec<u64>,
 }
 
 impl NotePull {
-    /// The consumer group, and the ids of topic and queue.
+    /// Returns the consumer group, topic id and queue id of the pull.
     pub(crate) fn read_by(&self) -> (String, u32, i64) {
         (self.pull.group.clone(), self.topic_id, self.pull.queue_id)
     }
 
-    /// A note of further messages from the same queue. It commits nothing.
+    /// Returns a report of further messages from the same queue, without a commit offset.
     pub(crate) fn with_further(self, sizes: Vec<u64>) -> Self {
         Self { pull: Pull { commit: None, ..self.pull }, sizes, ..self }
     }
@@ -167,12 +173,12 @@ impl Call for Pull {
             }
             let found = offsets::find_queue(node, &self.topic, self.queue_id)?;
             if *topic_id.get_or_insert(found.topic_id) != found.topic_id {
-                // The topic was recreated: the consumer has read none of its messages.
+                // The topic was recreated, so the consumer's offset does not refer to its messages.
                 let Queue { min, max, .. } = found.queue;
                 return Err(Refusal::OffsetOutside { offset, min, max }.into());
             }
             let woken = node.pulls.at((found.topic_id, found.queue_id));
-            // Before the queue is read, so that nothing arrives unnoticed.
+            // Register before reading the queue, so that no wakeup is lost.
             let arrived = woken.arrived.notified();
             let group_id = node.group_id(&self.group)?;
             if let Some(offset) = commit.take() {
@@ -198,7 +204,7 @@ impl Call for Pull {
                 return Ok(pulled);
             }
             caller.answer.hold(0);
-            // What did not pass the filter is not looked at again.
+            // Do not rescan messages that the filter rejected.
             offset = pulled.next_offset as i64;
             if allowed.is_ok() && pulled.next_offset < found.queue.max {
                 tokio::task::yield_now().await;
@@ -219,19 +225,19 @@ impl Call for Pull {
     }
 }
 
-/// Messages for one answer, as far as their index entries tell.
+/// The messages selected for one response, based only on their index entries.
 #[derive(Default)]
 struct Picked {
     entries: Vec<(u64, IndexEntry)>,
     bytes: usize,
     scanned: usize,
-    /// Where to resume reading.
+    /// The offset at which reading resumes.
     next_offset: u64,
 }
 
 impl Picked {
-    /// Counts the messages as memory of the answer. If others have taken the room meanwhile, it drops them and resumes
-    /// at `from`.
+    /// Charges the messages to the response memory budget. If other requests have exhausted the
+    /// budget, drops the messages and resumes at `from`.
     fn hold(&mut self, answer: &HeldAnswer, from: u64) {
         if !self.entries.is_empty() && !answer.try_hold(self.bytes) {
             *self = Self { next_offset: from, ..Self::default() };
@@ -253,15 +259,18 @@ impl Picked {
 }
 
 impl Pull {
-    /// The messages, and what the leader has to allow before the consumer gets them. `None` unless this node follows and has
-    /// more than one answer takes: at the end of a queue the leader may have further ones.
+    /// Serves the pull from a follower's local log. Returns the messages and the report that the
+    /// leader must approve before they are delivered.
+    ///
+    /// Returns `None` unless this node is a follower and has more messages than fit in one
+    /// response, because near the end of a queue the leader may have newer ones.
     pub(crate) async fn read_at_follower(
         &self,
         node: &Node,
         caller: &Caller,
     ) -> Option<(Pulled, NotePull)> {
         let follows = matches!(*node.leadership.borrow(), Leadership::Remote { .. });
-        // Conditions take turns in the lanes of the leader.
+        // SQL92 filters are evaluated on the leader, whose dispatchers limit their concurrency.
         if !follows || self.filter.needs_properties() || node.raft.is_quarantined() {
             return None;
         }
@@ -272,7 +281,8 @@ impl Pull {
         if self.offset >= found.queue.max as i64 - self.count as i64 || !caller.answer.has_room() {
             return None;
         }
-        // Counted apart: a read that is given up keeps running on its thread, while the leader's answer is counted.
+        // Use a separate memory permit: after a timeout the read keeps running on its thread, while
+        // the caller's permit accounts for the leader's response.
         let reading = node.memory.answer(&caller.client_id, &caller.address);
         let read = self.read(node, &reading, None, &found, self.offset, self.count);
         let Ok(pulled) = tokio::time::timeout(FOLLOWER_READS_WITHIN, read).await else {
@@ -282,22 +292,26 @@ impl Pull {
         let pulled = pulled.ok()?;
         let sizes = Vec::from_iter(pulled.sizes());
         caller.answer.hold(sizes.iter().sum::<u64>() as usize);
-        // Without its filter it is small, and the memory of the answer stays counted while it is relayed.
+        // Drop the filter to keep the report small, so that the response memory stays accounted for
+        // while the report is forwarded.
         let pull = Self { filter: Filter::All, ..self.clone() };
         let note = NotePull { pull, topic_id: found.topic_id, sizes };
         (!note.sizes.is_empty() && pulled.next_offset < found.queue.max).then_some((pulled, note))
     }
 
-    /// The id of the group and the queue, if both exist and the group may read as fast as it can.
+    /// Returns the group id and the queue if both exist and the group has no rate limit.
     fn unlimited(&self, node: &Node) -> Option<(u32, Found)> {
         let group_id =
             node.state.read().group(&self.group).filter(|it| it.receive_rate_max == 0)?.id;
         Some((group_id, offsets::find_queue(node, &self.topic, self.queue_id).ok()?))
     }
 
-    /// What it commits: what the consumer says, or where the group begins if it has no offset in the queue. `GetOffset` has
-    /// stored one already, unless the group begins at a time that only its members know. This one is stored before the first
-    /// commit: a member that takes over the queue until then may begin at another time, and skip messages.
+    /// Returns the offset that this pull commits: the piggybacked offset, or the pull's start
+    /// offset if the group has no offset in the queue yet.
+    ///
+    /// `GetOffset` normally stores the initial offset, but cannot if the group starts at a
+    /// timestamp that only its members know. Storing it before the first commit prevents a member
+    /// that takes over the queue from starting at a later timestamp and skipping messages.
     fn committed(&self, node: &Node, caller: &Caller) -> Option<u64> {
         let reset_at = {
             let state = node.state.read();
@@ -314,7 +328,8 @@ impl Pull {
         u64::try_from(self.offset).ok()
     }
 
-    /// Picks at most `count` messages from an offset on, and reads them. New ones are in memory.
+    /// Selects at most `count` messages starting at offset `from`, and reads them. The index
+    /// entries of recent messages come from memory, and the rest from the state store.
     async fn pick(
         &self,
         node: &Node,
@@ -348,7 +363,7 @@ impl Pull {
                 !picked.is_full(count)
             });
             if !picked.is_full(count) {
-                // What may be left was taken out.
+                // The remaining offsets have no index entry, because their messages were removed.
                 picked.next_offset = queue.max;
             }
             picked.hold(&answer, from);
@@ -358,7 +373,8 @@ impl Pull {
         node.look_up_all(look_up).await
     }
 
-    /// Reads at most `count` messages; fewer when the filter has to look at them, for which it waits in `judging`.
+    /// Reads and filters at most `count` messages. A SQL92 filter first waits for a permit from
+    /// `judging`, and may process fewer messages within its time budget.
     async fn read(
         &self,
         node: &Node,
@@ -424,7 +440,7 @@ mod tests {
     use crate::state::command::NewMessage;
 
     impl Pull {
-        /// Of group `g`, from the first queue of topic `t`.
+        /// Returns a pull by group `g` from the first queue of topic `t`.
         pub(crate) fn for_test(offset: i64, wait: Duration) -> Self {
             Self {
                 topic: "t".to_owned(),
@@ -440,7 +456,7 @@ mod tests {
         }
     }
 
-    /// The caller becomes a classic member of the group, and divides its queues with others.
+    /// Registers the caller as a remoting member of the group that uses client-side rebalancing.
     fn join(node: &Node, caller: &Caller, group: &str, start: Start) {
         let mut profile = profile(ClientKind::Classic, &[group]);
         let member = Member { pushes: true, start, ..Member::default() };
@@ -517,7 +533,7 @@ mod tests {
         for offset in 1..=4 {
             commit(offset).await;
         }
-        assert_eq!(stored(), 1, "the first one is stored at once");
+        assert_eq!(stored(), 1, "the first offset is stored immediately");
         commit_pulled(&node).await;
         assert_eq!(stored(), 4);
         commit(5).await;
@@ -532,7 +548,7 @@ mod tests {
             Pull { commit: Some(7), commit_at: Some(1), ..Pull::for_test(9, Duration::ZERO) };
         before_reset.carry_out(&node, &caller).await.unwrap();
         commit_pulled(&node).await;
-        assert_eq!(stored(), 2, "a pull was repeated");
+        assert_eq!(stored(), 2, "a retried pull must not undo the reset");
         raft.shutdown().await;
     }
 
@@ -547,7 +563,8 @@ mod tests {
         for command in [Command::UpdateTopic(update), Command::Send(send)] {
             node.proposer.propose(&command).await.unwrap();
         }
-        // Groups that are not younger than the topic get all of it.
+        // Wait for the clock to advance, because a group that is not newer than the topic starts at
+        // its beginning.
         let filled_ms = node.state.read().time_ms;
         while clock::now_ms() <= filled_ms {
             tokio::task::yield_now().await;
@@ -570,7 +587,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn pulls_that_look_at_the_same_time_do_not_read_more_than_there_is_room_for() {
         let (node, raft, _directory) = assemble_alone().await;
-        // Encoded: a message to `t`.
+        // The record is an encoded message with topic `t`.
         let message = NewMessage { record: "\n\u{1}t".into(), ..NewMessage::default() };
         fill(&node, false, vec![message]).await;
         let pull = Pull::for_test(0, Duration::ZERO);

@@ -1,7 +1,8 @@
-//! Receiving: choose, check out, read, deliver; or wait until something arrives.
+//! Pop consumption: selects messages, commits their pop, reads the bodies and delivers them. A
+//! request long-polls while no message is available.
 //!
-//! Invariant: nothing is delivered before its checkout is committed, so that attempts and
-//! invisibility survive a change of leader.
+//! Invariant: no message is delivered before its pop is committed, so attempt counts and invisible
+//! times survive a leader change.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -54,58 +55,65 @@ use crate::state::Topic;
 use crate::state::command;
 use crate::state::command::Command;
 
-/// Longest time between two looks of a waiting receive; arrivals wake it earlier.
+/// The maximum interval between polls of a waiting receive request. New messages wake it earlier.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// It skips such a look if another receive with its filter has made one within this time.
+/// A waiting request skips its periodic poll if another request with the same filter has polled
+/// within this window.
 const LOOKED_WITHIN: Duration = Duration::from_millis(250);
-/// Shortest pause of a receive whose group or client may not receive now. A second's worth is saved up
-/// meanwhile, so that the limit of the group is reached none the less.
+/// The minimum pause of a request whose group or client is throttled. The rate limiter accumulates
+/// up to one second of tokens, so the group still reaches its allowed rate.
 pub(super) const PAUSE_MIN: Duration = Duration::from_millis(100);
-/// Time until a message is handed out again that could not be read, or not be filtered.
+/// The delay before a message that could not be read or filtered is delivered again.
 const POSTPONED_FOR: Duration = Duration::from_secs(2);
-/// Left of the deadline when a receive stops waiting for messages that it reads: it still has to take them back.
+/// The time before the deadline at which a request stops waiting for message bodies, so that it can
+/// still postpone the deliveries.
 const POSTPONED_BEFORE: Duration = Duration::from_millis(165);
-/// A disk that needs less than this for the messages of an answer may be healthy.
+/// The time above which reading the messages of one response counts as slow. A healthy disk may
+/// need up to this long.
 const READ_SLOW: Duration = Duration::from_secs(1);
-/// Languages whose clients take messages of up to 4 MiB, the default of gRPC libraries.
+/// The client languages that accept at most 4 MiB per message, the default of gRPC libraries.
 const LIMITED_LANGUAGES: [&str; 4] = ["DOTNET", "HTTP", "NODE_JS", "RUST"];
-/// Largest message that they get, as it is stored without compression. An answer adds at least 100 bytes to it.
+/// The maximum uncompressed record size for clients with the 4 MiB limit. A response adds at least
+/// 100 bytes to the record.
 const LIMITED_MESSAGE_BYTES_MAX: usize = (4 << 20) - 100;
-/// Why a message is not handed out whose object arrives too late, or whose disk is slow.
-const READ_LATE: &str = "messages could not be read in time: receive again";
-/// Why a message is not handed out that can be read now.
+/// The error text for messages that the object store or a slow disk did not return in time.
+const READ_LATE: &str = "timed out reading messages; retry the receive";
+/// The error text for messages that are readable now but were unreadable during filter evaluation.
 const NOT_FILTERED: &str =
-    "messages could not be read when they were to be filtered: receive again in a few seconds";
+    "failed to read messages for filter evaluation; retry the receive in a few seconds";
 
-/// Hands out messages; waits when there are none. The answer is empty when none came, the group may not have more,
-/// or there is no memory for them. What was handed out in an answer that got lost comes back after its time.
+/// A request to pop messages, which long-polls if none are available.
+///
+/// The response is empty if no message arrived in time, the group is throttled, or the memory
+/// budget is exhausted. The messages of a lost response are redelivered when their invisible time
+/// expires.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Receive {
     pub(crate) topic: String,
     pub(crate) group: String,
     pub(crate) filter: Filter,
-    /// 1 to 32.
+    /// The maximum number of messages, from 1 to 32.
     pub(crate) count: usize,
-    /// Longest wait for the first message.
+    /// The maximum time to wait for the first message.
     pub(crate) wait: Duration,
     pub(crate) invisible: Duration,
-    /// Keep the messages invisible while the caller lives.
+    /// Whether the broker keeps the messages invisible while the caller is alive.
     pub(crate) renew: bool,
-    /// Hash of the attempt id, 0 without one.
+    /// The hash of the attempt id, which identifies retries of this request, or 0 if there is none.
     pub(crate) attempt_hash: u64,
-    /// The client continues with the next message of an answer after one fails, so an
-    /// answer may hold only one message per message group.
+    /// Whether the response may hold only one message per message group, because the client
+    /// continues with the next message of a response after one fails.
     #[serde(rename = "one_of_each_group")]
     pub(crate) one_per_message_group: bool,
 }
 
-/// A message that was handed out.
+/// A message that was delivered to a consumer.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Delivered {
     pub(crate) placed: Placed,
-    /// Names this delivery.
+    /// The handle that identifies this delivery.
     pub(crate) receipt_handle: String,
-    /// Which delivery of the message this is, from 1.
+    /// The delivery attempt number, starting at 1.
     pub(crate) attempt: u32,
 }
 
@@ -138,11 +146,12 @@ impl Call for Receive {
         let mut waiting = None;
         let mut woken_lite = WokenLite { client_id: &caller.client_id, lane: None };
         let mut judged = Judged::default();
-        // Its last look found nothing, and nothing has woken it since.
+        // Whether the last poll found nothing and no wakeup has arrived since.
         let mut is_idle = false;
         loop {
             node.room.check_delivery()?;
-            // While a member starts it counts as one that has queues: no reason to stop the others.
+            // A member that is starting up temporarily counts as using client-side rebalancing.
+            // That must not block the members that already pop.
             let is_handed = node.clients.is_handed(&caller.client_id, &self.group);
             if !is_handed && node.clients.is_divided(&self.group) {
                 return Err(Refusal::MixedGroup(self.group.clone()).into());
@@ -150,7 +159,7 @@ impl Call for Receive {
             let found = find(node, self, &subscription, caller)?;
             let Found { ids, rate_max, lite, .. } = found;
             if waiting.as_ref().is_some_and(|(held, _)| *held != ids) {
-                // The topic was recreated, with other messages at the same offsets.
+                // The topic was recreated, so the cached results refer to other messages.
                 judged = Judged::default();
             }
             if !found.is_known {
@@ -182,7 +191,8 @@ impl Call for Receive {
                 }
                 Ok(allowed) => {
                     node.rates.received(ids.0, rate_max, allowed, 0);
-                    // Another client may have what woke this one.
+                    // Forward the wakeup, because another client may have the memory to take the
+                    // message.
                     match lite {
                         true => lane.pass_on_lite(&caller.client_id),
                         false => woken.notify_one(),
@@ -195,17 +205,19 @@ impl Call for Receive {
             if now >= until {
                 return Ok(Vec::new());
             }
-            // Each client of lite topics waits for its own.
+            // The waiter limit does not apply to lite topics, where each client waits for different
+            // messages.
             if !lite && waiting.as_ref().is_none_or(|(held, _)| *held != ids) {
                 waiting = Some((ids, lane.wait(&self.group, &self.topic)?));
             }
-            // A message in a lite topic wakes only one of its subscribers, and it has to be one that waits here.
+            // A lite topic message wakes only one subscriber. The weak reference marks this request
+            // as waiting, and so as eligible.
             let _waits = pause.is_none().then(|| Arc::downgrade(&woken));
             let next_look = until.min(now + pause.unwrap_or(LOOK_INTERVAL));
             is_idle = tokio::select! {
-                // Not for one that may not have it.
+                // A throttled request ignores wakeups, because it cannot take the message.
                 () = arrived, if pause.is_none() => false,
-                // It always looks once more before it ends.
+                // The final poll before the timeout is never skipped.
                 () = tokio::time::sleep_until(next_look) => pause.is_none() && next_look < until,
                 () = node.until_not_leading(term) => {
                     return Err(Failure::Elsewhere(ProposeError::NotLeader));
@@ -215,8 +227,8 @@ impl Call for Receive {
     }
 }
 
-/// A receive from lite topics. When it ends, for example because its client has gone, another subscriber is woken for the
-/// lite topics that this one was woken for and has not looked at.
+/// Forwards unhandled lite topic wakeups to other subscribers when a receive request ends, for
+/// example because its client disconnected.
 struct WokenLite<'a> {
     client_id: &'a str,
     lane: Option<Arc<Lane>>,
@@ -230,19 +242,21 @@ impl Drop for WokenLite<'_> {
     }
 }
 
-/// Who receives from what.
+/// The resolved group and topic of a receive request.
 struct Found {
-    /// Of group and topic.
+    /// The group id and the topic id.
     ids: (u32, u32),
-    /// How many messages the group may receive each second.
+    /// The group's rate limit in messages per second, or 0 for no limit.
     rate_max: u32,
-    /// Whether the topic is one of lite topics.
+    /// Whether the topic is a parent of lite topics.
     lite: bool,
-    /// Whether the group has the subscription. Lite topics need none.
+    /// Whether the group already has the subscription. Always true for lite topics, which need
+    /// none.
     is_known: bool,
-    /// Whether a group that begins at the end is as old as the topic or older: it never missed it, and gets all of it.
+    /// Whether the group starts at the latest offset but is at least as old as the topic. No
+    /// message then predates the group, so it consumes the topic from the beginning.
     is_younger: bool,
-    /// Whether messages are out that went to a receive with the same attempt id.
+    /// Whether messages are in flight for an earlier request with the same attempt id.
     is_repeated: bool,
 }
 
@@ -269,10 +283,11 @@ fn find(
     Ok(Found { ids, rate_max: group.receive_rate_max, lite, is_known, is_younger, is_repeated })
 }
 
-/// A consumer of lite topics says which it wants by name.
+/// Checks that the caller is a lite consumer and uses no filter. Lite consumers select messages by
+/// lite topic name instead.
 fn check_lite(node: &Node, receive: &Receive, caller: &Caller) -> Result<(), Refusal> {
     if receive.filter != Filter::All {
-        let text = "messages of lite topics are not filtered: subscribe to the lite topics wanted";
+        let text = "lite topics do not support filters; subscribe to lite topics by name instead";
         return Err(Refusal::Filter(text.to_owned()));
     }
     match node.clients.kind(&caller.client_id).is_none_or(ClientKind::is_lite) {
@@ -281,7 +296,8 @@ fn check_lite(node: &Node, receive: &Receive, caller: &Caller) -> Result<(), Ref
     }
 }
 
-/// Makes the filter known to the group, so that nobody passes over what only this member wants.
+/// Adds the subscription to the group, so that other members do not skip messages that match only
+/// this filter.
 async fn subscribe(
     node: &Node,
     ids: (u32, u32),
@@ -295,7 +311,7 @@ async fn subscribe(
         subscription: Some(subscription.clone()),
         from_first: is_younger,
     });
-    // The first one writes a cursor for each queue.
+    // The first subscription writes a cursor for each queue.
     let queue_count = node.state.read().topics.get(&ids.1).map_or(1, |topic| topic.queues.len());
     match node.proposer.propose_encoded(command::encode(&command).changing(queue_count)).await? {
         CommandReply::Rejected(rejection) => Err(rejection.into()),
@@ -306,32 +322,32 @@ async fn subscribe(
     }
 }
 
-/// Takes messages for one receive.
+/// One attempt to pop messages for a receive request.
 struct Taker<'a> {
     node: &'a Node,
     caller: &'a Caller,
     receive: &'a Receive,
     lane: &'a Arc<Lane>,
-    /// Of group and topic.
+    /// The group id and the topic id.
     ids: (u32, u32),
-    /// Whether they are those of lite topics.
+    /// Whether the topic is a parent of lite topics.
     lite: bool,
 }
 
 impl Taker<'_> {
-    /// Takes what is there now, at most `count` messages.
+    /// Pops up to `count` messages that are available now, without waiting for new ones.
     async fn take(&self, count: usize, judged: &mut Judged) -> Result<Vec<Delivered>, Failure> {
         let Self { node, caller, receive, lane, ids, lite } = *self;
         let mut slot = node.proposer.slot().await?;
         let one_lite_topic =
             lite && node.clients.kind(&caller.client_id) != Some(ClientKind::LiteSimpleConsumer);
-        // The messages of a lite topic are one message group.
+        // All messages of a lite topic form one message group.
         let count = if lite && receive.one_per_message_group { 1 } else { count };
         let filter_hash = receive.filter.hash();
         let (mut known, mut turn) = (Known::default(), None);
         let (pending, fifo, by_priority) = loop {
             if !caller.answer.has_room() {
-                // Others took it while this one waited for its turn.
+                // Other requests exhausted the memory budget while this request was waiting.
                 match lite {
                     true => lane.pass_on_lite(&caller.client_id),
                     false => lane.wake(),
@@ -376,7 +392,8 @@ impl Taker<'_> {
                 Choice::Made(pending) => break (pending, fifo, by_priority),
                 Choice::Nothing => return Ok(Vec::new()),
                 Choice::Unjudged(free, unjudged) => {
-                    // Judging takes its time, in which others use the slot.
+                    // Filter evaluation is slow, so release the slot and the read permit for other
+                    // requests.
                     drop((free, turn.take()));
                     self.judge(judged, unjudged).await;
                 }
@@ -387,8 +404,9 @@ impl Taker<'_> {
                         let read = self.read(unread, count, known.count()).await;
                         known.extend(read);
                     } else {
-                        // Another receive reads, perhaps also what this one lacks: after it, choose again. An error means
-                        // that the semaphore was closed, which nobody does.
+                        // Another request is reading, possibly the same entries. Wait for it and
+                        // select again. Acquiring fails only if the semaphore is closed, which
+                        // never happens.
                         turn = lane.reading.acquire().await.ok();
                     }
                 }
@@ -403,7 +421,7 @@ impl Taker<'_> {
         caller.answer.hold(bytes);
         let more = pending.more;
         if more && fifo && !lite {
-            // Another waiting receive can take from other queues meanwhile.
+            // Another waiting request can pop from other queues concurrently.
             lane.wake();
         }
         let (entries, outcome) = decide(lane.clone(), pending).await;
@@ -412,7 +430,7 @@ impl Taker<'_> {
             Undecided::Elsewhere(error) => error.into(),
         })?;
         if more || fifo {
-            // Another waiting receive can continue where this one stopped.
+            // Another waiting request can continue where this selection stopped.
             match lite {
                 true => lane.woken_lite(&caller.client_id).notify_one(),
                 false => lane.wake(),
@@ -424,29 +442,31 @@ impl Taker<'_> {
         Ok(self.deliver(&granted, &entries, judged).await?)
     }
 
-    /// Reads what a choice of `count` messages lacks: each time as much as was read for it before.
+    /// Reads the cache misses of a selection of `count` messages. The read size grows with the
+    /// number of entries already cached.
     async fn read(&self, unread: Vec<Unread>, count: usize, known_count: usize) -> Known {
         let (ids, filter) = (self.ids, self.receive.filter.clone());
-        // One more than asked for: the next selection resumes there.
+        // Read one extra entry, at which the next selection resumes.
         let wanted_max = known_count.max(count + 1);
         let read =
             move |store: &StateStore| Known::read(store, ids, unread, &filter, count, wanted_max);
         self.node.raft.look_up(read).await
     }
 
-    /// Looks at the properties of messages, on a thread that serves nobody.
+    /// Reads the pending messages and evaluates the filters on a blocking thread.
     async fn judge(&self, judged: &mut Judged, unjudged: Unjudged) {
         let Node { config, raft, lanes, .. } = self.node;
         let bytes = unjudged.entries.iter().map(|(_, entry)| entry.length as usize).sum();
         if !self.caller.answer.try_hold(bytes) {
-            // Others took the room while this one looked.
+            // Other requests exhausted the memory budget during the selection.
             return;
         }
         let is_remote = |entry: &IndexEntry| entry.log_index < raft.log().message_first();
         let waits =
             config.tier_to.is_some() && unjudged.entries.iter().any(|(_, entry)| is_remote(entry));
-        // Other lanes have their turns while this one reads from the disk. Other receives of this lane wait, since they want
-        // the same messages and find them in memory then. Nobody waits while this one reads from the object store.
+        // Hold only this dispatcher's permit during a disk read. Other dispatchers keep running,
+        // while requests of the same dispatcher wait and then find the messages in memory. Hold no
+        // permit during an object store read.
         let of_lane = match waits {
             true => None,
             false => self.lane.judging.clone().acquire_owned().await.ok(),
@@ -462,7 +482,7 @@ impl Taker<'_> {
             own.judge(&filter, unjudged, &messages);
             own
         });
-        // An error means that the node is ending.
+        // Joining fails if the node is shutting down.
         *judged = judging.await.unwrap_or_default();
     }
 
@@ -474,10 +494,12 @@ impl Taker<'_> {
         })
     }
 
-    /// Reads the bodies of what was granted. Unread messages come back automatically after their timeout.
+    /// Reads the bodies of the popped messages and builds the response. Messages that cannot be
+    /// read are redelivered later.
     ///
     /// # Errors
-    /// All of it lies in the object store, which does not answer, or did not when it was `judged`.
+    /// Returns `Refusal::Unavailable` if nothing can be delivered because the read timed out or the
+    /// object store is unavailable, now or during filter evaluation.
     async fn deliver(
         &self,
         granted: &[Granted],
@@ -489,12 +511,15 @@ impl Taker<'_> {
         let found: Vec<_> =
             granted.iter().filter_map(|grant| Some((grant, entry(grant)?))).collect();
         let read = node.read_all(found.iter().map(|(_, entry)| *entry));
-        // A receive that is woken at the end of its wait has little more than `POSTPONED_BEFORE` left, or less.
+        // A request that is woken near the end of its wait has about `POSTPONED_BEFORE` left, or
+        // less.
         let remaining = self.caller.remaining();
         let left = remaining.saturating_sub(POSTPONED_BEFORE).max(remaining / 2);
-        // A delivery that is visible again cannot be taken back: it would count as an attempt, although nobody got the message.
+        // Give the read less than the invisible time. An expired delivery cannot be postponed, and
+        // would count as an attempt although no consumer got the message.
         let read = tokio::time::timeout(left.min(receive.invisible * 3 / 4), read).await;
-        // Nothing has failed: the wait ends as if the messages had come a moment later.
+        // A local read that is cut short by the end of the long poll is not a failure. Respond as
+        // if the messages had arrived slightly too late.
         let is_wait_over = read.is_err()
             && !receive.wait.is_zero()
             && left < READ_SLOW
@@ -505,11 +530,11 @@ impl Taker<'_> {
         let maker = node.raft.broker_group_id();
         let mut messages = Vec::with_capacity(found.len());
         let (mut unread, mut postponed, mut unavailable) = (Vec::new(), Vec::new(), None);
-        // What a condition says of them was asked before they were chosen, on another thread.
+        // SQL92 filters were already evaluated before selection, on a blocking thread.
         let is_judged = receive.filter.needs_properties();
         for ((grant, entry), message) in found.into_iter().zip(read) {
             let refusal = match message {
-                // Somebody else may want it, or nobody.
+                // The message was not evaluated, so it may match another member's filter or none.
                 Ok(_) if judged.unread.contains(&(grant.queue_id, grant.offset)) => {
                     Refusal::Unavailable(NOT_FILTERED.to_owned())
                 }
@@ -517,7 +542,7 @@ impl Taker<'_> {
                     if !is_judged
                         && !receive.filter.matches_message(&message, entry.dead_letter) =>
                 {
-                    // Another tag with the same hash: not wanted, and so consumed.
+                    // The tag hash collided. The message does not match, so it counts as consumed.
                     self.consume(grant).await;
                     continue;
                 }
@@ -535,7 +560,8 @@ impl Taker<'_> {
                         group = receive.group,
                         offset = grant.offset,
                         language = self.caller.language,
-                        "a message is too large for clients of this language: it becomes a dead letter"
+                        "message exceeds the size limit for this client language; it will be \
+                         dead-lettered"
                     );
                     Refusal::Unreadable(grant.offset)
                 }
@@ -546,9 +572,9 @@ impl Taker<'_> {
                 postponed.push(self.receipt(grant));
                 unavailable = Some(refusal);
             } else {
-                // This counts as an attempt: a message that can never be read becomes a dead letter, and no longer blocks
-                // those after it. It is hidden so that a client that asks again with the same attempt id gets other
-                // messages.
+                // Count this as an attempt, so that a permanently unreadable message is eventually
+                // dead-lettered and stops blocking later ones. Changing the invisible time makes a
+                // retry with the same attempt id get other messages.
                 self.hide(self.receipt(grant), receive.invisible, false).await;
             }
         }
@@ -566,9 +592,10 @@ impl Taker<'_> {
         }
     }
 
-    /// Whether the client would lose the whole answer because of this message.
+    /// Returns whether this message exceeds the client's size limit, which would make the client
+    /// drop the whole response.
     async fn is_too_large(&self, message: &Record) -> bool {
-        // The protocol of classic clients has no such limit.
+        // The remoting protocol has no such limit.
         if !LIMITED_LANGUAGES.contains(&self.caller.language.as_str())
             || self.node.clients.kind(&self.caller.client_id) == Some(ClientKind::Classic)
         {
@@ -576,7 +603,7 @@ impl Taker<'_> {
         }
         let mut bytes = message.bytes().len();
         if !matches!(message.body_encoding(), Encoding::Identity | Encoding::Gzip) {
-            // These clients know no compression but gzip, and get the body uncompressed.
+            // These clients support only gzip, so they get the body uncompressed.
             let compressed = message.clone();
             let plain =
                 raftmq_env::task::spawn_blocking(move || compression::plain_body(&compressed));
@@ -597,8 +624,11 @@ impl Taker<'_> {
         self.submit(&Command::Ack(wire::Ack { receipt: Some(self.receipt(grant)) })).await;
     }
 
-    /// Takes back what is `postponed`, and the `messages` that come after an `unread` one in its message group. The consumer
-    /// did not get them, and so it was no attempt. `unread` has receipts with the hash of that group.
+    /// Postpones the deliveries in `postponed`, and removes and postpones each of `messages` that
+    /// follows an unreadable message in its message group. The consumer never got them, so this
+    /// does not count as an attempt.
+    ///
+    /// `unread` holds the receipt and message group hash of each unreadable message.
     async fn postpone(
         &self,
         mut postponed: Vec<wire::Receipt>,
@@ -626,7 +656,8 @@ impl Taker<'_> {
         }
     }
 
-    /// Makes a message that the client did not get invisible for a while. `suspended`: this does not count as an attempt.
+    /// Makes an undelivered message invisible for `time`. If `suspended` is set, the delivery does
+    /// not count as an attempt.
     async fn hide(&self, receipt: wire::Receipt, time: Duration, suspended: bool) {
         let now_ms = clock::not_before(self.node.state.read().time_ms);
         let visible_at_ms = now_ms + time.as_millis() as u64;
@@ -634,7 +665,8 @@ impl Taker<'_> {
         self.submit(&Command::ChangeInvisible(change)).await;
     }
 
-    /// The outcome does not matter: without it the message comes back after its time.
+    /// Submits a command without awaiting its outcome. If it fails, the message is redelivered when
+    /// its invisible time expires.
     async fn submit(&self, command: &Command) {
         if let Ok(slot) = self.node.proposer.slot().await {
             drop(slot.submit(command));
@@ -642,14 +674,14 @@ impl Taker<'_> {
     }
 }
 
-/// Why a checkout granted nothing.
+/// The reason that a pop failed.
 enum Undecided {
     Rejected(Rejection),
     Elsewhere(ProposeError),
 }
 
-/// Waits for the outcome of a checkout and settles the lane's reservations, even when the receive that
-/// asked for it has gone.
+/// Waits for the outcome of a pop and releases its reservation, even if the receive request is
+/// cancelled.
 async fn decide(
     lane: Arc<Lane>,
     pending: PendingCheckout,
@@ -659,7 +691,7 @@ async fn decide(
         let outcome = match outcome {
             Ok(CommandReply::CheckedOut(granted)) => Ok(granted),
             Ok(CommandReply::Rejected(rejection)) => Err(Undecided::Rejected(rejection)),
-            Ok(other) => panic!("a checkout was answered with {other:?}"),
+            Ok(other) => panic!("unexpected reply to a pop: {other:?}"),
             Err(error) => Err(Undecided::Elsewhere(error)),
         };
         (entries, outcome)
@@ -667,10 +699,10 @@ async fn decide(
     Lasting { work: Some(Box::pin(settle)), threads: raftmq_env::task::Handle::current() }.await
 }
 
-/// Work that moves to a task of its own when its caller is dropped. With such a task from the start, each receive would have
-/// to wake another thread.
+/// A cancellation guard that polls a future inline and spawns it if dropped before completion.
+/// Spawning up front would make every receive request wake another thread.
 struct Lasting<T: Send + 'static> {
-    /// `None`: it has ended.
+    /// `None` once the future has completed.
     work: Option<BoxFuture<'static, T>>,
     threads: raftmq_env::task::Handle,
 }
@@ -696,8 +728,9 @@ impl<T: Send + 'static> Drop for Lasting<T> {
     }
 }
 
-/// Notes that the deliveries behind these receipt handles went to their client, so that they are kept
-/// for it while it lives. What got lost on the way is not, and comes back after its time.
+/// Records that these deliveries were sent to their client, so that the broker renews them while
+/// the client is alive. An unconfirmed delivery is not renewed, and is redelivered when its
+/// invisible time expires.
 pub(crate) fn confirm(node: &Node, receipt_handles: &[String]) {
     let term = node.leading_term();
     for receipt in receipt_handles.iter().filter_map(|text| handle::decode(text)) {
@@ -718,7 +751,7 @@ pub(super) mod tests {
     use crate::state::command::NewMessage;
     use crate::state::command::Send;
 
-    /// Topic t with these messages in its one queue, and consumer group g.
+    /// Creates consumer group `g`, and topic `t` with these messages in its only queue.
     pub(crate) async fn fill(node: &Node, fifo: bool, messages: Vec<NewMessage>) {
         node.until_leading().await;
         let topic =
@@ -734,7 +767,7 @@ pub(super) mod tests {
         }
     }
 
-    /// Deletes topic t and recreates it with these messages.
+    /// Deletes topic `t` and recreates it with these messages.
     pub(crate) async fn make_anew(node: &Node, messages: Vec<NewMessage>) {
         let topic = "t".to_owned();
         let delete = wire::DeleteTopic { name: topic.clone() };
@@ -773,7 +806,7 @@ pub(super) mod tests {
                 record: record.into(),
                 ..NewMessage::default()
             };
-        // No message is encoded so.
+        // The byte 0xff is not a valid record.
         let messages = vec![
             message("unreadable", 7, b"\xff"),
             message("next", 7, b""),
@@ -822,7 +855,7 @@ pub(super) mod tests {
         raft.shutdown().await;
     }
 
-    /// They are kept for the client as long as it lives.
+    /// Otherwise the messages would stay invisible for as long as the client is alive.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_push_consumer_gets_the_messages_of_a_lost_answer_again() {
         let (node, raft, _directory) = assemble_alone().await;
@@ -835,7 +868,7 @@ pub(super) mod tests {
         raft.shutdown().await;
     }
 
-    /// A consumer that got nothing may ask again with the same attempt id.
+    /// A consumer that got an empty response may retry with the same attempt id.
     #[tokio::test(flavor = "multi_thread")]
     async fn an_unreadable_message_holds_up_no_attempt() {
         let (node, raft, _directory) = assemble_alone().await;
@@ -844,7 +877,7 @@ pub(super) mod tests {
             record: record.into(),
             ..NewMessage::default()
         };
-        // No message is encoded so.
+        // The byte 0xff is not a valid record.
         let messages = vec![message("unreadable", b"\xff"), message("other", b"")];
         fill(&node, true, messages).await;
         let wait = Duration::from_secs(9);
@@ -854,7 +887,7 @@ pub(super) mod tests {
         raft.shutdown().await;
     }
 
-    /// Keeps all threads that read busy until the result is dropped.
+    /// Blocks all reader threads until the returned guard is dropped.
     fn hold_up_reads(node: &Node) -> impl Sized {
         let (until, waiting) = std::sync::mpsc::channel::<()>();
         let waiting = Arc::new(std::sync::Mutex::new(waiting));
@@ -866,7 +899,7 @@ pub(super) mod tests {
         (until, reads)
     }
 
-    /// Otherwise a consumer that cancels a receive stops its group.
+    /// Otherwise a consumer that cancels a receive would block its whole group.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_checkout_ends_although_its_consumer_has_gone() {
         let (node, raft, _directory) = assemble_alone().await;
@@ -877,10 +910,10 @@ pub(super) mod tests {
         };
         fill(&node, true, (1..4).map(message).collect()).await;
         let (receive, caller) = (receive(1), Caller::for_test(&node));
-        // The first one also makes the subscription known.
+        // The first receive also registers the subscription.
         assert_eq!(receive.carry_out(&node, &caller).await.unwrap().len(), 1);
         assert!(receive.carry_out(&node, &caller).now_or_never().is_none());
-        // Decided after that checkout.
+        // This command is applied after the cancelled pop.
         let group = wire::CreateGroup { name: "other".to_owned(), ..Default::default() };
         node.proposer.propose(&Command::CreateGroup(group)).await.unwrap();
         let receive = Receive { wait: Duration::from_secs(9), ..receive };
@@ -892,7 +925,7 @@ pub(super) mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn what_is_read_too_late_is_taken_back() {
         let (node, raft, _directory) = assemble_alone().await;
-        // Too large to be kept in memory.
+        // The record is too large to be cached in memory.
         let record = vec![0; 32 << 20].into();
         fill(&node, false, vec![NewMessage { record, ..NewMessage::default() }]).await;
         let reads = hold_up_reads(&node);
@@ -905,7 +938,7 @@ pub(super) mod tests {
             let caller = Caller { deadline, ..Caller::for_test(&node) };
             let received = receive.carry_out(&node, &caller);
             let received = tokio::time::timeout(Duration::from_secs(30), received).await;
-            let received = received.expect("it still reads when others may have the message");
+            let received = received.expect("the read must time out before the message is visible");
             let is_refused = matches!(received, Err(Failure::Refused(Refusal::Unavailable(_))));
             assert!(is_refused, "{received:?}");
         }
@@ -916,7 +949,7 @@ pub(super) mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_wait_that_ends_while_the_disk_is_read_is_no_failure() {
         let (node, raft, _directory) = assemble_alone().await;
-        // Too large to be kept in memory.
+        // The record is too large to be cached in memory.
         let record = vec![0; 32 << 20].into();
         fill(&node, false, vec![NewMessage { record, ..NewMessage::default() }]).await;
         let reads = hold_up_reads(&node);
@@ -931,7 +964,7 @@ pub(super) mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_condition_does_not_wait_while_messages_of_another_topic_are_read() {
         let (node, raft, _directory) = assemble_alone().await;
-        // Too large to be kept in memory.
+        // The record is too large to be cached in memory.
         let record = vec![0; 32 << 20].into();
         fill(&node, false, vec![NewMessage { record, ..NewMessage::default() }]).await;
         let topic =
@@ -958,17 +991,17 @@ pub(super) mod tests {
             }
         };
         tokio::select! {
-            received = &mut reading => panic!("nothing can be read: {received:?}"),
+            received = &mut reading => panic!("completed although reads are blocked: {received:?}"),
             () = begun => (),
         }
         let received = quick.carry_out(&node, &callers[1]);
         let received = tokio::time::timeout(Duration::from_secs(30), received).await;
-        assert_eq!(received.expect("it waits for the disk").unwrap().len(), 1);
+        assert_eq!(received.expect("the receive must not wait for the disk").unwrap().len(), 1);
         drop((reading, reads));
         raft.shutdown().await;
     }
 
-    /// Otherwise a consumer that cancels one receive after the other keeps all processors busy.
+    /// Otherwise a consumer that keeps cancelling receives could occupy every CPU core.
     #[test]
     fn a_condition_is_judged_in_turn_although_the_consumer_has_gone() {
         with_one_blocking_thread(async {
@@ -985,7 +1018,7 @@ pub(super) mod tests {
                 }
             };
             tokio::select! {
-                received = receive.carry_out(&node, &caller) => panic!("not judged: {received:?}"),
+                received = receive.carry_out(&node, &caller) => panic!("ended early: {received:?}"),
                 () = judged => (),
             }
             assert_eq!(lane.judging.available_permits(), 0);
@@ -1009,7 +1042,7 @@ pub(super) mod tests {
             }
         };
         tokio::select! {
-            received = &mut receiving => panic!("nobody wants the first message: {received:?}"),
+            received = &mut receiving => panic!("the first message must not match: {received:?}"),
             () = passed => (),
         }
 
@@ -1036,14 +1069,15 @@ pub(super) mod tests {
         raft.shutdown().await;
     }
 
-    /// Makes the topic lite, with id 2, and a lite topic 9 there to which clients c and d subscribe. Returns its lane.
+    /// Creates the parent topic `lite` (id 2), subscribes clients `c` and `d` to its lite topic 9,
+    /// and returns the dispatcher.
     async fn subscribe_two(node: &Node) -> Arc<Lane> {
         fill(node, false, vec![NewMessage::default()]).await;
         let (name, message_types) = ("lite".to_owned(), vec![wire::MessageType::Lite.into()]);
         let topic = wire::CreateTopic { name, message_types, ..Default::default() };
         node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
         {
-            // A command would wake them.
+            // Change the state directly, because a command would wake the subscribers.
             let consumptions = &mut node.state.write().consumptions;
             consumptions.get_or_insert((1, 2));
             for client_id in ["c", "d"] {
@@ -1091,7 +1125,7 @@ pub(super) mod tests {
             () = waits => (),
         }
         node.lanes.wake_lite(&node.state, &[(2, 9)]);
-        assert!(staying.notified().now_or_never().is_none(), "one is enough");
+        assert!(staying.notified().now_or_never().is_none(), "only one subscriber is woken");
         drop(receiving);
         assert!(staying.notified().now_or_never().is_some());
         raft.shutdown().await;
@@ -1103,16 +1137,17 @@ pub(super) mod tests {
         let message =
             |id: u64| NewMessage { message_id: id.to_string().into(), ..NewMessage::default() };
         fill(&node, false, (0..14).map(message).collect()).await;
-        // As after a start.
+        // Empty the in-memory index, as after a restart.
         node.state.write().recent = RecentIndex::default();
         let (receive, caller) = (receive(1), Caller::for_test(&node));
         let lane = node.lanes.lane(node.until_leading().await, (1, 1));
         for offset in 0..14 {
-            // Reads find 2, 4 and 8 index entries: after the third one, nobody has to wait for a turn.
+            // The reads fetch 2, 4 and 8 index entries. After the third, no receive needs the read
+            // permit.
             let _turn = (offset > 6).then(|| lane.reading.try_acquire().unwrap());
             let received = receive.carry_out(&node, &caller);
             let received = tokio::time::timeout(Duration::from_secs(30), received).await;
-            let received = received.expect("a receive has to read again").unwrap();
+            let received = received.expect("the receive must use the read-ahead").unwrap();
             assert_eq!(Vec::from_iter(received.iter().map(|it| it.placed.offset)), [offset]);
         }
         raft.shutdown().await;

@@ -1,4 +1,4 @@
-//! How far consumer groups are behind.
+//! Consumer lag gauges.
 
 use crate::log::clock::now_ms;
 use crate::metrics::Page;
@@ -8,27 +8,29 @@ use crate::state;
 use crate::state::Progress;
 use crate::state::Queue;
 
-/// Queues of one group and topic whose oldest message is looked up for the lag in milliseconds. Of more queues, as with
-/// many lite topics, only the first ones count.
+/// The maximum number of lagging queues per group and topic that are inspected for the time lag.
+/// With more queues, as with many lite topics, only the first ones count.
 const LAGGING_MAX: usize = 256;
 
-/// How far a group is in a topic.
+/// The lag of a consumer group in one topic.
 #[derive(Default)]
 pub(crate) struct Lag {
     pub(crate) group: String,
     pub(crate) topic: String,
     pub(crate) ready: u64,
     pub(crate) inflight: u64,
-    /// Messages that the cursors have passed.
+    /// The number of messages that the queue cursors have passed.
     pub(crate) passed: u64,
-    /// Messages that retention deleted before the group consumed them, since this node leads.
+    /// The number of messages that retention deleted before the group consumed them, since this
+    /// node became the leader.
     expired: u64,
-    /// Queues that lag: queue id, first offset that is not consumed, first offset that was not handed out.
+    /// The lagging queues, as `(queue ID, first unconsumed offset, first undelivered offset)`.
     queues: Vec<(u32, u64, u64)>,
 }
 
 impl Lag {
-    /// In steps: there may be millions of lite topics.
+    /// Computes the lag for `(group_id, topic_id)`. Releases the state lock between batches,
+    /// because there may be millions of lite topics.
     pub(crate) fn of(node: &Node, ids: (u32, u32)) -> Option<Self> {
         let (mut lag, mut from) = (Self::default(), 0);
         let term = node.leading_term().unwrap_or_default();
@@ -59,7 +61,7 @@ impl Lag {
         }
     }
 
-    /// Age of the oldest message that is not consumed, in milliseconds. Reads tables.
+    /// Returns the age of the oldest unconsumed message in milliseconds. Reads the state store.
     pub(crate) fn oldest_ms(&self, node: &Node, topic_id: u32, now_ms: u64) -> u64 {
         let ages = self.queues.iter().filter_map(|(queue_id, commit, _)| {
             age_ms(node, topic_id, (*queue_id, *commit), now_ms)
@@ -78,7 +80,8 @@ fn age_ms(node: &Node, topic_id: u32, (queue_id, offset): (u32, u64), now_ms: u6
     Some(now_ms.saturating_sub(entry.stored_ms))
 }
 
-/// Above [`SERIES_MAX`] pairs of group and topic, those without a lag are left out first.
+/// Writes the lag gauges. If there are more than [`SERIES_MAX`] group and topic pairs, the pairs
+/// without lag are omitted first.
 pub(super) fn write(node: &Node, page: &mut Page) {
     let now_ms = now_ms();
     let all = node.state.consumed();

@@ -1,6 +1,9 @@
-//! Gauges, computed from the state at each scrape. No lock is held while tables are read.
+//! Gauges that are computed from the node's state on each scrape.
 //!
-//! Not here: counters and histograms, which are recorded where things happen (`metrics`).
+//! Every node reports its process, Raft, storage and connection gauges. Only the leader reports
+//! consumer lag and pending timers. The state lock is never held while the state store is read.
+//!
+//! Counters and histograms are recorded where the events occur; see `metrics`.
 
 mod lag;
 mod waiting;
@@ -17,7 +20,8 @@ use crate::metrics::SERIES_MAX;
 use crate::node::Node;
 use crate::node::room;
 
-/// Returns all series that the recorder of the process does not have, in the text format of Prometheus. Reads tables.
+/// Renders all series that the global recorder does not hold, in the Prometheus text format. Blocks
+/// on reads of the state store.
 pub(crate) fn collect(node: &Node, timers: &mut TimerCache) -> String {
     let labels = node.own_labels();
     let mut page = Page::new(&labels.each_ref().map(|(label, value)| (*label, value.as_str())));
@@ -28,7 +32,8 @@ pub(crate) fn collect(node: &Node, timers: &mut TimerCache) -> String {
     lite_topics(node, &mut page);
     connections(node, &mut page);
     node.counters.write(&node.state, &mut page);
-    // Only the leader reports what belongs to the whole group: a sum over its members counts each message once.
+    // Only the leader reports group-wide gauges, so that a sum over all nodes counts each message
+    // once.
     if node.leading_term().is_some() {
         lag::write(node, &mut page);
         waiting::write(node, timers, &mut page);
@@ -53,9 +58,9 @@ fn process(node: &Node, status: &wire::NodeStatusResponse, page: &mut Page) {
     let waiting = node.proposer.waiting_count() as u64;
     page.add("rocketmq_processor_watermark", &[("processor", "send")], waiting);
     page.add("rocketmq_broker_permission", &[], 6);
-    // Each broker serves gRPC clients itself.
+    // There is no separate proxy: every broker serves gRPC clients directly.
     page.add("rocketmq_proxy_up", &[("proxy_mode", "local")], 1);
-    // A message is visible again as soon as its invisible time ends: nothing has to be revived.
+    // There is no revive step: a message is visible again as soon as its invisible time expires.
     page.add("rocketmq_pop_revive_lag_milliseconds", &[], 0);
     page.add("rocketmq_pop_revive_latency_milliseconds", &[], 0);
 }
@@ -76,7 +81,7 @@ fn raft(node: &Node, status: &wire::NodeStatusResponse, page: &mut Page) {
         let spare = living.saturating_sub(voters / 2 + 1);
         page.add("raftmq_raft_failures_survivable", &[], spare as u64);
     }
-    // So that an alert can tell a group that was removed from one that is down.
+    // This gauge lets alerts distinguish a decommissioned broker group from an outage.
     page.add("raftmq_draining", &[], node.state.read().is_draining.into());
     for (follower, matched) in &status.matched_index {
         let lag = status.last_log_index.saturating_sub(*matched);
@@ -101,7 +106,7 @@ fn storage(node: &Node, status: &wire::NodeStatusResponse, page: &mut Page) {
         let state = node.state.read();
         (state.topics.len(), state.groups.len(), state.oldest_ms(), state.backup)
     };
-    // A group that was restored from a backup is a new one, without backups of its own.
+    // A group restored from a backup has a new ID, and the original group's backups do not count.
     if backup.begun_ms > 0 && backup.broker_group_id == node.raft.broker_group_id() {
         let age_s = now_ms().saturating_sub(backup.begun_ms) / 1000;
         page.add("raftmq_backup_age_seconds", &[], age_s);
@@ -139,7 +144,7 @@ fn connections(node: &Node, page: &mut Page) {
         let labels = [("language", language.as_str()), ("protocol_type", protocol)];
         page.add("rocketmq_producer_connections", &labels, count);
     }
-    // Clients may name groups that do not exist: these get no series.
+    // Clients may report groups that do not exist, which must not create series.
     consumers.retain(|((group, ..), _)| node.state.read().group(group).is_some());
     page.note_cut("rocketmq_consumer_connections", consumers.len() > SERIES_MAX);
     for ((group, language, protocol), count) in consumers.into_iter().take(SERIES_MAX) {

@@ -1,4 +1,4 @@
-//! Delayed messages, and half messages of transactions that have not ended.
+//! Gauges for delayed messages and for the half messages of open transactions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,30 +11,32 @@ use crate::metrics::SERIES_MAX;
 use crate::node::Node;
 use crate::state;
 
-/// How many timers one scrape reads at most, beginning with those that are due first.
+/// The maximum number of timers read per scrape, earliest due time first.
 const TIMERS_MAX: usize = 100_000;
-/// Counts are cached for this many times the time that reading took: where timers are few, every scrape reads them.
+/// The cache lifetime as a multiple of the scan duration. With few timers, every scrape therefore
+/// gets fresh counts.
 const CACHED_FACTOR: u32 = 1000;
 const CACHED_MAX: Duration = Duration::from_secs(60);
 
-/// The counts of the last scrape that read the timers.
+/// The cached counts from the most recent timer scan.
 #[derive(Debug, Default)]
 pub(crate) struct TimerCache(Option<Counts>);
 
 #[derive(Debug)]
 struct Counts {
-    /// By topic id.
+    /// The counts by topic ID.
     topics: Vec<(u32, Waiting)>,
     is_cut: bool,
     valid_until: Instant,
 }
 
-/// Messages of one topic that wait.
+/// The numbers of pending delayed messages and half messages in one topic.
 #[derive(Clone, Copy, Debug)]
 struct Waiting {
     delayed: u64,
     halves: u64,
-    /// When the oldest half message was stored; `u64::MAX` without one.
+    /// The store time of the oldest half message as Unix time in milliseconds, or `u64::MAX` if
+    /// there is none.
     half_since_ms: u64,
 }
 
@@ -64,7 +66,8 @@ fn count(node: &Node, next_due_ms: u64) -> Counts {
     state::timers_from(node.raft.store(), next_due_ms, |_, timer, entry| {
         count += 1;
         if timer.newest.is_some() {
-            // It is in its queue already.
+            // This timer only protects a message of a compacted topic from retention. The message
+            // is already in its queue.
             return count < TIMERS_MAX;
         }
         let none = Waiting { delayed: 0, halves: 0, half_since_ms: u64::MAX };

@@ -1,4 +1,5 @@
-//! The gRPC service `Admin`, for operators on the admin port and for other nodes on the peer port.
+//! The `Admin` gRPC service, which serves admin tools on the admin port and other nodes on the peer
+//! port.
 
 use raftmq_listener::Caller;
 use raftmq_listener::Counted;
@@ -24,7 +25,7 @@ use crate::service::operator::OperatorService;
 use crate::service::operator::Source;
 use crate::service::operator::operator_calls;
 
-/// Each method calls the one of the service with the same name.
+/// Implements the `Admin` trait by delegating each method to the inherent method of the same name.
 macro_rules! methods {
     (
         $($call:ident($request:ident) -> $answer:ident $how:tt)*
@@ -47,7 +48,7 @@ macro_rules! methods {
 
 operator_calls!(methods);
 
-// `admin.proto` takes messages and filters from the API of clients.
+// `admin.proto` reuses the message and filter types of the client API.
 impl From<Shown<'_>> for v2::Message {
     fn from(shown: Shown<'_>) -> Self {
         match shown {
@@ -67,7 +68,8 @@ impl TryFrom<&v2::FilterExpression> for Filter {
     }
 }
 
-/// The admin port. It counts the bytes of requests, and limits how long they may take to arrive, as for clients.
+/// Returns the routes of the admin port. As on the client port, requests count against the memory
+/// budget and must arrive within a timeout.
 pub(crate) fn routes(node: Node) -> Routes {
     let memory = node.memory.clone();
     let begin = move |caller: Option<&Caller>| memory.request(caller.map(|it| it.address));
@@ -99,7 +101,7 @@ mod tests {
     #[tokio::test]
     async fn a_request_counts_from_its_first_byte_until_it_is_answered() {
         let (node, _raft, _directory) = assemble_alone().await;
-        // The beginning of a message of 256 bytes.
+        // This is the gRPC frame header and first byte of a 256-byte message.
         let first = Ok::<_, Status>(Bytes::from_static(&[0, 0, 0, 1, 0, 10]));
         let parts = tokio_stream::iter([first]).chain(tokio_stream::pending());
         let body = Body::from_stream(parts);

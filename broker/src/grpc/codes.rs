@@ -1,4 +1,4 @@
-//! The codes of the client API for what the broker refuses.
+//! Maps broker errors to the status codes of the gRPC client API.
 
 use raftmq_proto::v2;
 use raftmq_proto::v2::Code;
@@ -7,7 +7,6 @@ use crate::call::Fault;
 use crate::call::Refusal;
 use crate::state::Rejection;
 
-/// Success.
 pub(super) fn ok() -> v2::Status {
     v2::Status { code: Code::Ok.into(), message: "OK".to_owned() }
 }
@@ -25,7 +24,8 @@ pub(crate) fn code(refusal: &Refusal) -> Code {
         Refusal::NoClientId => Code::ClientIdRequired,
         Refusal::LongClientId(_) => Code::RequestHeaderFieldsTooLarge,
         Refusal::UnknownClient(_) => Code::UnrecognizedClientType,
-        // Clients expect it for what a user may not do, too.
+        // Clients expect `UNAUTHORIZED` for authorization failures as well as authentication
+        // failures.
         Refusal::ForeignClient(_)
         | Refusal::NotSigned
         | Refusal::WrongSignature(_)
@@ -81,16 +81,16 @@ fn code_of_rejection(rejection: &Rejection) -> Code {
         Rejection::GroupNotFound => Code::ConsumerGroupNotFound,
         Rejection::Exists(_) | Rejection::NotLite(_) => Code::BadRequest,
         Rejection::ReceiptExpired => Code::InvalidReceiptHandle,
-        // Not MESSAGE_NOT_FOUND, which the client for Python takes for success.
+        // The Python client would treat `MESSAGE_NOT_FOUND` as success.
         Rejection::NotPending(_) => Code::NotFound,
         Rejection::TransactionNotFound(_) => Code::InvalidTransactionId,
         Rejection::TooManyFilters(_) => Code::IllegalFilterExpression,
         Rejection::LiteTopicGone => Code::IllegalLiteTopic,
-        // Tried again until it is in the other group.
+        // The client retries until the topic is available in the other broker group.
         Rejection::TopicMoved => Code::HaNotAvailable,
         Rejection::TooManyLiteTopics { .. } => Code::LiteTopicQuotaExceeded,
         Rejection::TooManyLiteSubscriptions { .. } => Code::LiteSubscriptionQuotaExceeded,
-        // Only operators change users.
+        // Only admin requests modify users, so clients never see these errors.
         Rejection::UserNotFound(_) | Rejection::UserChanged(_) | Rejection::TooManyUsers(_) => {
             Code::BadRequest
         }

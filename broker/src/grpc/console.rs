@@ -1,4 +1,5 @@
-//! Sends and receives of the console's JSON API. They become requests of a gRPC client, so that the same rules hold.
+//! Sends and receives for the console's JSON API. They are translated into gRPC client requests, so
+//! that the same validation and limits apply.
 
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ pub(crate) async fn send(
     let mut sent = messaging.send(caller, request).await?;
     let v2::SendResultEntry { message_id, offset, recall_handle, .. } =
         sent.entries.pop().unwrap_or_default();
-    // -1: in no queue yet.
+    // An offset of -1 means that the message is not in a queue yet.
     let offset = u64::try_from(offset).ok();
     Ok(wire::SendResponse { message_id, offset, recall_handle })
 }
@@ -56,7 +57,7 @@ pub(crate) async fn receive(
     Ok(wire::ReceiveResponse { messages: messages.collect() })
 }
 
-/// The message as a gRPC client would send it.
+/// Builds the message that a gRPC client would send.
 fn message(sent: wire::SendRequest) -> v2::Message {
     let timestamp = |time_ms: u64| Timestamp {
         seconds: (time_ms / 1000) as i64,

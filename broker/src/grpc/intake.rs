@@ -1,7 +1,8 @@
-//! What a client's request passes before the service sees it: how large it may be, how long it may take
-//! to arrive, how much memory all requests of a node may take, and who signed it.
+//! Admission control for gRPC client requests.
 //!
-//! Not here: how long each field may be (`raftmq_proto::limits`, as it is decoded).
+//! Before a request reaches the service, this layer authenticates it, limits its size and arrival
+//! time, and counts it against the node's memory budget. The codec checks the sizes of individual
+//! fields (see `raftmq_proto::limits`).
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -33,19 +34,20 @@ use crate::node::Node;
 use crate::node::memory::HeldAnswer;
 use crate::node::memory::too_many_bytes;
 
-/// Bytes of one send: 16 MiB of messages, and what stands around them.
+/// The maximum size of a send request in bytes: 16 MiB of messages plus encoding overhead.
 const SEND_BYTES_MAX: usize = 17 << 20;
-/// Bytes of a request that names lite topics: 100,000 of 64 bytes.
+/// The maximum size of a lite subscription request in bytes, which is enough for 100,000 names of
+/// 64 bytes.
 const LITE_BYTES_MAX: usize = 8 << 20;
-/// Bytes of any other request.
+/// The maximum size of any other request in bytes.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 
 type Server = MessagingServiceServer<MessagingService>;
 
-/// The client API with its limits.
+/// The client API service, wrapped with authentication and per-method size limits.
 #[derive(Clone)]
 pub(crate) struct Intake {
-    /// Shared, since the HTTP router clones this service for each request.
+    /// The node, in an `Arc` because the HTTP router clones this service for each request.
     node: Arc<Node>,
     sends: Server,
     lite: Server,
@@ -91,7 +93,8 @@ impl Service<http::Request<Body>> for Intake {
             _ => &mut self.others,
         };
         let connection = request.extensions().get::<Connection>();
-        // Before the body is read, so that requests without a valid signature cost little.
+        // Authenticate before reading the body, so that requests without a valid signature are
+        // cheap to reject.
         let signed = || Signed::of_headers(request.headers());
         let from = connection.map_or(Access::default().from, |it| it.address.ip());
         let access = match self.node.authenticate(RequestName::Method("gRPC call"), from, signed) {
@@ -101,7 +104,7 @@ impl Service<http::Request<Body>> for Intake {
                 return Box::pin(std::future::ready(Ok(answer)));
             }
         };
-        // When the port is full, only connections that are not kept are closed to make room.
+        // When the port is full, the listener evicts only connections that are not marked as kept.
         if let Some(connection) = connection {
             connection.keep_connection();
         }
@@ -113,7 +116,8 @@ impl Service<http::Request<Body>> for Intake {
         Box::pin(async move {
             answer.await.map(|answer| {
                 let answer = raftmq_proto::refusal_in_body(answer);
-                // Small answers are not: they take less memory than their calls.
+                // Small responses are not counted against the budget, because they take less memory
+                // than their requests.
                 let is_counted = answer.extensions().get::<Arc<HeldAnswer>>().is_some();
                 let answer = hold_until_sent::<HeldAnswer>(answer);
                 let Some(mut call) = call else { return answer };

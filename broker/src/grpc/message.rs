@@ -1,4 +1,4 @@
-//! Messages of the client API, and as the log has them.
+//! Converts between gRPC client messages and log records.
 
 use std::time::Duration;
 
@@ -18,7 +18,8 @@ use crate::consume::Placed;
 use crate::log::Record;
 use crate::produce::message::message_type;
 
-/// Names that the properties of a producer must not have: RocketMQ keeps its own things under them.
+/// The property names that RocketMQ reserves for system use (`MessageConst.STRING_HASH_SET`).
+/// Producers must not set them.
 const RESERVED: &[&str] = &[
     "TRACE_ON",
     "MSG_REGION",
@@ -73,10 +74,12 @@ const RESERVED: &[&str] = &[
     "__CRC32#",
 ];
 
-/// What is stored of a message for `topic` that a producer at `client_address` sends to the node at `node_address`.
+/// Converts a producer's message for `topic` to a log record. The addresses become the default born
+/// host and the store host.
 ///
 /// # Errors
-/// What only this protocol forbids.
+/// Returns an error for a reserved property name, an unknown enum value or a negative priority. The
+/// service performs all protocol-independent validation.
 pub(super) fn from_client(
     message: v2::Message,
     topic: String,
@@ -126,43 +129,46 @@ pub(super) fn from_client(
     Ok(Record::new(stored))
 }
 
-/// Milliseconds since 1970, rounded up: never early. What lies before 1970 is due.
+/// Converts a delivery time to Unix time in milliseconds, rounding up so that delivery is never
+/// early. A time before 1970 is due immediately.
 fn due_ms(time: Timestamp) -> u64 {
     let seconds = u64::try_from(time.seconds).unwrap_or(0);
     let nanos = u64::try_from(time.nanos).unwrap_or(0);
     seconds.saturating_mul(1000).saturating_add(nanos.div_ceil(1_000_000))
 }
 
-/// Milliseconds since 1970, rounded down.
+/// Converts a timestamp to Unix time in milliseconds, rounding down.
 pub(super) fn past_ms(time: Timestamp) -> u64 {
     let seconds = u64::try_from(time.seconds).unwrap_or(0);
     let nanos = u64::try_from(time.nanos).unwrap_or(0);
     seconds.saturating_mul(1000).saturating_add(nanos / 1_000_000)
 }
 
-/// Limits the time to the latest one that clients can parse.
+/// Converts Unix time in milliseconds to a timestamp, capped at the latest time that clients can
+/// parse.
 fn timestamp(time_ms: u64) -> Timestamp {
     let time_ms = time_ms.min(TIME_MS_MAX);
     let nanos = (time_ms % 1000 * 1_000_000) as i32;
     Timestamp { seconds: (time_ms / 1000) as i64, nanos }
 }
 
-/// A message that is in no queue.
+/// Converts a log record to a client message without a queue position.
 pub(super) fn to_client(message: Record) -> v2::Message {
     let mut message = message.into_message();
     let encoding = match message.body_encoding() {
         wire::Encoding::Identity => v2::Encoding::Identity,
         wire::Encoding::Gzip => v2::Encoding::Gzip,
         _ => {
-            // What cannot be decompressed goes as it came.
+            // gRPC clients support only gzip. A body that fails to decompress is delivered
+            // unchanged.
             message.body =
                 compression::plain_body(&message).unwrap_or_else(|_| message.body.clone());
             v2::Encoding::Identity
         }
     };
-    // Those of classic clients.
+    // Remove the reserved properties that remoting producers set.
     message.properties.retain(|name, _| !RESERVED.contains(&name.as_str()));
-    // Clients compare it with the body.
+    // Clients verify the body against this digest.
     let digest = v2::Digest {
         r#type: v2::DigestType::Md5.into(),
         checksum: format!("{:X}", Md5::digest(&message.body)),
@@ -175,9 +181,9 @@ pub(super) fn to_client(message: Record) -> v2::Message {
         message_id: message.message_id,
         body_digest: Some(digest),
         body_encoding: encoding.into(),
-        // The numbers are the same.
+        // Both enums use the same numeric values.
         message_type: message.message_type,
-        // Clients for C# fail without it.
+        // The C# client fails if this field is missing.
         born_timestamp: Some(timestamp(message.born_ms.unwrap_or_default())),
         born_host: message.born_host,
         store_host: message.store_host,
@@ -198,12 +204,12 @@ pub(super) fn to_client(message: Record) -> v2::Message {
     }
 }
 
-/// A topic or consumer group with this whole name.
+/// Returns a resource for a topic or consumer group name that is already namespace-qualified.
 pub(super) fn resource(name: &str) -> v2::Resource {
     v2::Resource { name: name.to_owned(), ..Default::default() }
 }
 
-/// A message of `topic` that was stored at `stored_ms`, and is in no queue yet.
+/// Converts a message of `topic` that was stored at `stored_ms` but is not in a queue yet.
 pub(super) fn waiting(message: Record, topic: &str, stored_ms: u64) -> v2::Message {
     let mut message = to_client(message);
     message.system_properties.get_or_insert_default().store_timestamp = Some(timestamp(stored_ms));
@@ -211,7 +217,7 @@ pub(super) fn waiting(message: Record, topic: &str, stored_ms: u64) -> v2::Messa
     message
 }
 
-/// A message in a queue of `topic`.
+/// Converts a queued message of `topic`, including its queue position.
 pub(super) fn placed(placed: Placed, topic: &v2::Resource) -> v2::Message {
     let Placed { message, queue_id, offset, stored_ms, is_dead_letter } = placed;
     let born_ms = message.born_ms.unwrap_or(stored_ms);
@@ -231,7 +237,8 @@ pub(super) fn placed(placed: Placed, topic: &v2::Resource) -> v2::Message {
     message
 }
 
-/// A message that was handed out, for this long.
+/// Converts a delivered message, including its receipt handle, attempt number and invisible
+/// duration.
 pub(super) fn delivered(
     delivered: Delivered,
     topic: &v2::Resource,
@@ -303,13 +310,13 @@ mod tests {
         let reserved = stored(|it, _| drop(it.user_properties.insert("KEYS".into(), "v".into())));
         assert_eq!(reserved, Err(Fault::ReservedProperty("KEYS".to_owned()).into()));
         assert_eq!(stored(|_, it| it.priority = Some(-1)), Err(Fault::Priority.into()));
-        let newer = Refusal::Invalid("no body encoding has number 9".to_owned());
+        let newer = Refusal::Invalid("unknown body encoding 9".to_owned());
         assert_eq!(stored(|_, it| it.body_encoding = 9), Err(newer));
     }
 
     #[test]
     fn clients_can_read_every_time() {
-        // Of a producer that says milliseconds where seconds belong.
+        // This producer puts milliseconds into the seconds field.
         let born = past_ms(Timestamp { seconds: 1_700_000_000_000, nanos: 0 });
         let last = Timestamp { seconds: 253_402_300_799, nanos: 999_000_000 };
         assert_eq!((timestamp(born), timestamp(u64::MAX)), (last, last));

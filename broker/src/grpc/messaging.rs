@@ -1,4 +1,5 @@
-//! The calls of the client API: each is decoded, handed to the service, and its answer encoded.
+//! The `MessagingService` of the gRPC client API (`GrpcMessagingApplication` in the RocketMQ
+//! proxy). Each method translates its request for the `Service` and encodes the result.
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
@@ -66,20 +67,22 @@ use crate::produce::SendMessages;
 use crate::produce::Stored;
 use crate::service::Service;
 
-/// Languages as clients call them that have no number in the client API.
+/// The values of `x-mq-language` that clients send although they are not in the API's `Language`
+/// enum.
 const OTHER_LANGUAGES: &[&str] = &["DOTNET", "GO", "HTTP", "OTHER"];
-/// For clients that set no deadline.
+/// The timeout of a request that has no `grpc-timeout` header.
 const DEADLINE_DEFAULT: Duration = Duration::from_secs(10);
-/// Some streams have a deadline of decades, which would overflow the clocks of some systems.
+/// The maximum timeout. Some streams set a deadline of decades, which would overflow the clock on
+/// some systems.
 const DEADLINE_MAX: Duration = Duration::from_secs(86_400);
 
-/// Serves clients.
+/// The implementation of the gRPC client API.
 #[derive(Clone)]
 pub(crate) struct MessagingService {
     pub(super) service: Service,
 }
 
-/// An answer that can carry an error instead of a result.
+/// A response type with a status field, which can report an error instead of a result.
 trait Answer: prost::Message + Default {
     fn with_status(self, status: v2::Status) -> Self;
 }
@@ -117,10 +120,10 @@ impl MessagingService {
         Self { service }
     }
 
-    /// Who sent a request, which is one for `call`; notes that this client lives.
+    /// Builds the context for a request to the method `call`, and records that the client is alive.
     ///
     /// # Errors
-    /// It does not say who it is, or says that it is the client of another user.
+    /// Returns an error if the client ID is missing, is too long, or belongs to another user.
     pub(super) fn caller<T>(
         &self,
         call: &'static str,
@@ -149,13 +152,15 @@ impl MessagingService {
         })
     }
 
-    /// Counts what the answer to the caller takes in memory. A refusal takes next to nothing.
+    /// Returns the memory permit for the response. A request without a valid context gets an
+    /// anonymous permit, because its error response is tiny.
     fn held(&self, caller: &Result<Caller, Refusal>) -> Arc<HeldAnswer> {
         let none = |_: &Refusal| self.service.node.memory.answer("", "");
         caller.as_ref().map_or_else(none, |caller| caller.answer.clone())
     }
 
-    /// Carries out a call, which metrics know as `call`.
+    /// Runs the handler of a unary method and records its metrics under the name `call`. An error
+    /// becomes a status in the response body.
     async fn answer<Q, A, F>(
         &self,
         call: &'static str,
@@ -197,7 +202,8 @@ impl MessagingService {
         let is_half =
             |it: &Record| it.message_type() == raftmq_proto::raftmq::MessageType::Transaction;
         let topic = messages.first().ok_or(Fault::NoMessage)?.topic.clone();
-        // Its producer may be asked here how the transaction ended, and shown the message.
+        // Register the producer for the topic, so that it can receive transaction checks. These
+        // include the message, so authorize it first.
         if messages.iter().any(is_half) {
             node.allow(&caller.access, Subject::topic(&topic))?;
             node.clients.publishes(&caller.client_id, [topic.clone()]);
@@ -212,7 +218,7 @@ impl MessagingService {
                 true => message.message_id.clone(),
                 false => String::new(),
             },
-            // -1: in no queue yet.
+            // A message that is not in a queue yet gets offset -1.
             offset: stored.offset as i64,
             recall_handle: stored.recall_handle,
         };
@@ -244,7 +250,8 @@ impl MessagingService {
         Ok(v2::AckMessageResponse { status: Some(overall(&entries)), entries })
     }
 
-    /// The group of nodes and the topic, which exists when this returns.
+    /// Returns the routes of the broker group and the topic, creating the topic first if automatic
+    /// creation applies.
     async fn route(
         &self,
         caller: &Caller,
@@ -268,20 +275,21 @@ impl MessagingService {
             self.service.node.allow(&caller.access, Subject::group(&group))?;
         }
         let kind = kind(request.client_type());
-        // Some clients do not send their settings again after a node restarted: what a heartbeat says is enough to
-        // know that they live.
+        // Some clients do not resend their settings after a node restart. The heartbeat contains
+        // enough to register them as alive.
         let known = self.service.node.clients.profile(&caller.client_id);
         let said = || kind.map(|kind| profile(&caller, kind, &group));
         let profile = known.or_else(said);
         let profile = profile.ok_or_else(|| Refusal::UnknownClient(caller.client_id.clone()))?;
         let is_producer = profile.kind == ClientKind::Producer;
         self.service.introduce(&caller, profile)?;
-        // A known profile has the address of the settings, and a name server may relay from another host.
+        // Record this address too: a registered profile has the address that sent the settings, and
+        // a name server may forward heartbeats from another host.
         self.service.node.clients.heard_from(&caller.client_id, &caller.address);
         if !is_producer {
             let subject = Subject::group(&group);
             match self.service.ensure(&caller, subject).await {
-                // Its receives are told so.
+                // A missing group is reported when the client receives.
                 Ok(()) | Err(Refusal::GroupNotFound(_)) => (),
                 Err(refusal) => return Err(refusal),
             }
@@ -290,8 +298,8 @@ impl MessagingService {
     }
 }
 
-/// The refusal of a call for a delivery. If its topic or consumer group was deleted, the receipt handle is invalid: push
-/// consumers retry every other error forever.
+/// Maps the error of a request about a delivery. A deleted topic or consumer group is reported as
+/// an invalid receipt handle, because push consumers retry every other error forever.
 fn of_delivery(refusal: Refusal) -> Refusal {
     match refusal {
         Refusal::TopicNotFound(_) | Refusal::GroupNotFound(_) => Refusal::ForeignReceipt,
@@ -299,11 +307,11 @@ fn of_delivery(refusal: Refusal) -> Refusal {
     }
 }
 
-/// The one code all entries share, or that they differ.
+/// Returns the status that all entries share, or `MULTIPLE_RESULTS` if their codes differ.
 fn overall(entries: &[v2::AckMessageResultEntry]) -> v2::Status {
     let mut statuses = entries.iter().filter_map(|entry| entry.status.clone());
     let Some(first) = statuses.next() else {
-        let text = "an ack needs at least one entry".to_owned();
+        let text = "an acknowledgement request must have at least one entry".to_owned();
         return codes::status(&Refusal::Invalid(text));
     };
     if statuses.all(|status| status.code == first.code) {
@@ -314,7 +322,8 @@ fn overall(entries: &[v2::AckMessageResultEntry]) -> v2::Status {
     }
 }
 
-/// What the caller says that it is; `group` is its consumer group, or empty.
+/// Builds the profile of the requesting client. `group` is its consumer group, or empty if it has
+/// none.
 pub(super) fn profile(caller: &Caller, kind: ClientKind, group: &str) -> Profile {
     let groups = Some(group).filter(|group| !group.is_empty());
     Profile {
@@ -329,7 +338,7 @@ pub(super) fn profile(caller: &Caller, kind: ClientKind, group: &str) -> Profile
     }
 }
 
-/// `None`: it does not say.
+/// Converts the client type. Returns `None` if it is unspecified.
 pub(super) fn kind(client_type: v2::ClientType) -> Option<ClientKind> {
     Some(match client_type {
         v2::ClientType::Unspecified => return None,
@@ -342,7 +351,8 @@ pub(super) fn kind(client_type: v2::ClientType) -> Option<ClientKind> {
     })
 }
 
-/// The language of a client, `unknown` unless it is a known one.
+/// Returns the client's language, or `unknown` for an unrecognized value. This bounds the
+/// cardinality of the metric label.
 fn language(metadata: &MetadataMap) -> &str {
     let language = header(metadata, "x-mq-language");
     let is_known =
@@ -350,12 +360,12 @@ fn language(metadata: &MetadataMap) -> &str {
     if is_known { language } else { "unknown" }
 }
 
-/// How long the client waits for its answer.
+/// Returns how long the client waits for the response.
 fn timeout(metadata: &MetadataMap) -> Duration {
     parse_timeout(header(metadata, "grpc-timeout")).unwrap_or(DEADLINE_DEFAULT).min(DEADLINE_MAX)
 }
 
-/// The value of a `grpc-timeout` header: at most 8 digits and a unit.
+/// Parses the value of a `grpc-timeout` header, which consists of up to 8 digits and a unit.
 fn parse_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let value: u64 = digits.parse().ok()?;
@@ -374,7 +384,7 @@ fn record(node: &Node, call: &'static str, started: std::time::Instant, refused:
     let code = refused.map_or("ok", |refusal| codes::code(refusal).as_str_name());
     node.record_request("grpc", call, code, started.elapsed());
     if let Some(refusal) = refused {
-        tracing::debug!(call, code, reason = %refusal, "refused");
+        tracing::debug!(method = call, code, reason = %refusal, "rejected a gRPC request");
     }
 }
 
@@ -464,14 +474,16 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             drop(request_bytes);
             record(&service.node, "receive_message", started, received.as_ref().err());
             let parts = receive::received(&request, received);
-            // Polled to the end means that everything went to the client's connection.
+            // Once the stream is polled to its end, all messages have been written to the
+            // connection and the deliveries can be confirmed.
             let sent = std::iter::from_fn(move || {
                 consume::confirm(&service.node, &std::mem::take(&mut handles));
                 None
             });
             futures::stream::iter(parts.map(Ok).chain(sent))
         };
-        // The answer begins at once, since clients await its headers.
+        // Return the stream before long polling starts, because clients wait for the response
+        // headers.
         Ok(held.with(Box::pin(parts.flatten_stream())))
     }
 
@@ -489,7 +501,8 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         &self,
         request: Request<v2::ChangeInvisibleDurationRequest>,
     ) -> Answered<v2::ChangeInvisibleDurationResponse> {
-        // Some clients take the handle of the answer even when it is an error.
+        // Some clients adopt the response's receipt handle even on error, so the old handle is
+        // echoed in that case.
         let receipt_handle = request.get_ref().receipt_handle.clone();
         let answer = self.answer("change_invisible_duration", request, async |caller, request| {
             let change = ChangeInvisible {
@@ -523,8 +536,9 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             };
             let status = match self.service.call(&caller, &give_up).await.map_err(of_delivery) {
                 Ok(()) => codes::ok(),
-                // Clients repeat this until it succeeds, and some consume nothing else of the answer before. A message
-                // that is still there is redelivered automatically.
+                // Report success: clients retry this request until it succeeds, and some block the
+                // rest of the received batch until then. If the message still exists, it is
+                // redelivered automatically.
                 Err(refusal) if codes::code(&refusal) == Code::InvalidReceiptHandle => {
                     v2::Status { message: refusal.to_string(), ..codes::ok() }
                 }
@@ -607,7 +621,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
                     Position::Time(message::past_ms(time))
                 }
                 (QueryOffsetPolicy::Timestamp, None) => {
-                    let text = "a query by time needs a timestamp";
+                    let text = "the TIMESTAMP offset policy requires a timestamp";
                     return Err(Refusal::Invalid(text.to_owned()));
                 }
             };
@@ -631,7 +645,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
                 transaction_id: request.transaction_id,
                 commit: resolution == TransactionResolution::Commit,
             };
-            // Not decided yet: it stays as it is.
+            // Without a resolution, the transaction stays pending.
             if resolution != TransactionResolution::Unspecified {
                 self.service.call(&caller, &end).await?;
             }
@@ -652,7 +666,8 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         }))
     }
 
-    /// A client says good-bye: what the broker kept invisible for it becomes visible.
+    /// Unregisters a client that is shutting down, and makes the messages that the broker kept
+    /// invisible for it visible again.
     async fn notify_client_termination(
         &self,
         request: Request<v2::NotifyClientTerminationRequest>,
@@ -717,7 +732,7 @@ mod tests {
         assert!(futures::future::join_all(created).await.iter().all(Result::is_ok));
     }
 
-    /// The median of the time that an answer takes.
+    /// Returns the median latency of an assignment query.
     async fn assignment_time(service: &MessagingService) -> Duration {
         let resource = |name: &str| v2::Resource { name: name.to_owned(), ..Default::default() };
         let mut times = Vec::new();
@@ -745,7 +760,8 @@ mod tests {
         create_topics(&node, 0..10).await;
         let few = assignment_time(&service).await;
         create_topics(&node, 10..5000).await;
-        // Other work may disturb some of them.
+        // Take the best of several runs, because other work on the machine can slow any one of
+        // them.
         let mut many = Duration::MAX;
         for _ in 0..5 {
             many = many.min(assignment_time(&service).await);
@@ -803,7 +819,7 @@ mod tests {
         raft.shutdown().await;
     }
 
-    /// A request of a client with this language.
+    /// Builds a request from a client with the given language.
     fn request<T>(language: &str, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.metadata_mut().insert("x-mq-client-id", "c".parse().unwrap());
@@ -816,7 +832,8 @@ mod tests {
         let (node, raft, _directory) = assemble_alone().await;
         node.until_leading().await;
         let service = MessagingService::new(Service::new(node.clone()));
-        // Topic and consumer group were deleted while messages were out.
+        // The topic and the consumer group do not exist, as if they were deleted while messages
+        // were in flight.
         let resource =
             |name: &str| Some(v2::Resource { name: name.to_owned(), ..Default::default() });
         let ack = v2::AckMessageRequest {

@@ -1,6 +1,29 @@
-//! The gRPC protocol of RocketMQ 5, `apache.rocketmq.v2`: decode a request, call the service, encode the answer.
+//! The broker's front end for the RocketMQ 5 gRPC API (`apache.rocketmq.v2`) and the admin gRPC
+//! service.
 //!
-//! Almost every error is a gRPC success with a status in its body, as clients expect. Operators have a service of their own: `admin`.
+//! This module decodes each request, translates it for the protocol-independent `Service`, and
+//! encodes the response. In RocketMQ, the proxy has this role.
+//!
+//! # Structure
+//!
+//! - `Intake` wraps the client API. It authenticates each request and limits its size, arrival time
+//!   and memory before the body is decoded.
+//! - `MessagingService` implements the client API, with helpers in `receive`, `telemetry` and
+//!   `subscribe_lite`. `message` converts messages to and from log records.
+//! - `admin` implements the separate `Admin` service for admin tools and peers.
+//! - `console` translates the console's JSON sends and receives into client API requests.
+//!
+//! # Errors
+//!
+//! RocketMQ clients expect almost every error as a successful gRPC response with an error status in
+//! its body, and `codes` maps broker errors to these statuses. Rejected telemetry settings and the
+//! `Admin` service use ordinary gRPC errors.
+//!
+//! # Concurrency
+//!
+//! Requests run concurrently in tonic's tasks, and this module spawns no tasks. A request counts
+//! against the node's memory budget from its first byte, and a large response counts until it has
+//! been sent.
 
 pub(crate) mod admin;
 mod codes;

@@ -1,4 +1,5 @@
-//! ReceiveMessage and PullMessage: calls that wait, answered in parts.
+//! Request parsing and response streams for the long-polling methods `ReceiveMessage` and
+//! `PullMessage`.
 
 use std::iter;
 use std::time::Duration;
@@ -24,16 +25,17 @@ use crate::log::Record;
 use crate::state::RENEWAL_MS;
 use crate::state::command::message_group_hash;
 
-/// Most messages of one answer; a larger wish gets this many.
+/// The maximum number of messages in one response. A larger batch size is clamped.
 const MESSAGES_MAX: i32 = 32;
-/// Invisibility of messages whose owner is renewed by the broker. A dead consumer's messages are
-/// free after this time and the time in which its death is noticed.
+/// The invisible duration of deliveries that the broker renews automatically. A failed consumer's
+/// messages become visible after this duration plus the time needed to detect the failure.
 const RENEWED_INVISIBLE: Duration = Duration::from_millis(RENEWAL_MS);
 const INVISIBLE_MIN: Duration = Duration::from_secs(10);
 const INVISIBLE_MAX: Duration = Duration::from_secs(12 * 3600);
-/// Longest wait.
+/// The maximum long polling time.
 const POLLING_MAX: Duration = Duration::from_secs(20);
-/// A receive that would have to be cut below this is refused rather than cut.
+/// The minimum to which the long polling time is shortened to fit the deadline. Below this, the
+/// receive is rejected.
 const POLLING_MIN: Duration = Duration::from_secs(5);
 
 pub(super) async fn receive(
@@ -54,7 +56,8 @@ pub(super) async fn receive(
         invisible,
         renew: request.auto_renew,
         attempt_hash: message_group_hash(request.attempt_id.as_deref()),
-        // The push consumers for Go and C#.
+        // The Go and C# push consumers continue with the next message after a failure, which would
+        // break the order within a message group.
         one_per_message_group: request.auto_renew && matches!(&*caller.language, "GO" | "DOTNET"),
     })
 }
@@ -78,7 +81,8 @@ pub(super) async fn pull(
     })
 }
 
-/// The whole name of a topic or consumer group: with its namespace.
+/// Returns the namespace-qualified name of a topic or consumer group. The resource's namespace
+/// takes precedence over the namespace header.
 pub(super) fn name(caller: &Caller, resource: Option<&v2::Resource>) -> String {
     let Some(resource) = resource else { return String::new() };
     let namespace = match resource.resource_namespace.as_str() {
@@ -102,22 +106,26 @@ pub(super) fn parse_filter(expression: &v2::FilterExpression) -> Result<Filter, 
     Filter::parse(filter_type, &expression.expression)
 }
 
-/// The value with this number.
+/// Converts a protobuf enum value. `kind` describes the enum in the error message.
 ///
 /// # Errors
-/// No value has it. The client may use a later version of the API, and does not mean the default.
+/// Returns an error for an unknown value. The client may use a newer API version, so falling back
+/// to the default would be wrong.
 pub(super) fn known<T: TryFrom<i32>>(kind: &str, number: i32) -> Result<T, Refusal> {
-    T::try_from(number).map_err(|_| Refusal::Invalid(format!("no {kind} has number {number}")))
+    T::try_from(number).map_err(|_| Refusal::Invalid(format!("unknown {kind} {number}")))
 }
 
-/// `None`: it is negative. With the most negative one, the library's own conversion panics in debug builds.
+/// Converts a protobuf duration, or returns `None` if it is negative. The sign is checked first
+/// because prost's conversion panics on the minimum value in debug builds.
 pub(super) fn duration(duration: prost_types::Duration) -> Option<Duration> {
     let is_positive = duration.seconds >= 0 && duration.nanos >= 0;
     is_positive.then(|| Duration::try_from(duration).ok()).flatten()
 }
 
+/// Validates an invisible duration. A missing duration counts as zero.
+///
 /// # Errors
-/// It is shorter than `min`, or longer than 12 h.
+/// Returns an error if the duration is shorter than `min` or longer than 12 hours.
 pub(super) fn invisible(
     invisible: Option<prost_types::Duration>,
     min: Duration,
@@ -132,14 +140,16 @@ pub(super) fn invisible(
     }
 }
 
-/// How long a receive may wait: as asked, at most 20 s, and within its deadline.
+/// Returns the long polling time: the requested time, capped at 20 s and at the time left before
+/// the deadline.
 fn polling_time(request: &v2::ReceiveMessageRequest, caller: &Caller) -> Result<Duration, Refusal> {
     let available = caller.remaining().saturating_sub(ANSWER_RESERVE);
     let asked = request
         .long_polling_timeout
         .and_then(duration)
         .map_or(POLLING_MAX, |asked| asked.min(POLLING_MAX));
-    // A wait equal to the deadline (some clients) only loses the time the answer travels.
+    // Some clients set the polling time equal to the deadline. It is then shortened only by the
+    // response's transit time.
     let fits = asked <= available + 2 * ANSWER_RESERVE;
     let unsaid = request.long_polling_timeout.is_none();
     if fits || unsaid || available >= POLLING_MIN {
@@ -149,7 +159,8 @@ fn polling_time(request: &v2::ReceiveMessageRequest, caller: &Caller) -> Result<
     Err(Refusal::PollingTime { available_ms, asked_ms })
 }
 
-/// The parts of an answer to a receive. Each message is made when it is sent: decompressed, all could take gigabytes.
+/// Returns the response stream of a receive. Messages are converted lazily, because decompressing
+/// all of them at once could take gigabytes.
 pub(super) fn received(
     request: &v2::ReceiveMessageRequest,
     received: Result<(Vec<Delivered>, Duration), Refusal>,
@@ -159,7 +170,7 @@ pub(super) fn received(
     let (status, messages, invisible) = match received {
         Err(refusal) => (codes::status(&refusal), Vec::new(), Duration::ZERO),
         Ok((messages, invisible)) if messages.is_empty() => {
-            let message = "no message arrived in time".to_owned();
+            let message = "no message arrived before the polling timeout".to_owned();
             (v2::Status { code: Code::MessageNotFound.into(), message }, messages, invisible)
         }
         Ok((messages, invisible)) => (codes::ok(), messages, invisible),
@@ -172,8 +183,8 @@ pub(super) fn received(
     parts.map(|content| v2::ReceiveMessageResponse { content: Some(content) })
 }
 
-/// The parts of an answer to a pull: status, messages, each made when it is sent, and the next offset. An empty one succeeds
-/// too, since the offset may have moved.
+/// Returns the response stream of a pull: the status, the lazily converted messages and the next
+/// offset. An empty pull also succeeds, because the offset may have advanced.
 pub(super) fn pulled(
     topic: v2::Resource,
     pulled: Result<Pulled, Refusal>,

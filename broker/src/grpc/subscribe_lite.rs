@@ -1,4 +1,5 @@
-//! SyncLiteSubscription: a client says which lite topics of a parent it wants.
+//! Request parsing for `SyncLiteSubscription`, with which a client subscribes to lite topics of a
+//! parent topic.
 
 use raftmq_proto::v2;
 use raftmq_proto::v2::LiteSubscriptionAction as Action;
@@ -10,7 +11,7 @@ use crate::call::Refusal;
 use crate::consume::SubscribeLite;
 use crate::consume::lite_topics::Start;
 
-/// What a client asks for that names this topic and this consumer group.
+/// Converts the request. `topic` and `group` are its namespace-qualified names.
 pub(super) fn from_client(
     request: v2::SyncLiteSubscriptionRequest,
     [topic, group]: [String; 2],
@@ -32,7 +33,8 @@ pub(super) fn from_client(
     })
 }
 
-/// Where the client wants to begin. None, or the policy of the last offset: where its group was.
+/// Converts the start position. Returns `None`, meaning the group's last position, if the option is
+/// absent or has the policy `LAST`.
 fn start(option: Option<v2::OffsetOption>) -> Result<Option<Start>, Refusal> {
     let Some(offset_type) = option.and_then(|option| option.offset_type) else { return Ok(None) };
     let count = |number: i64| u64::try_from(number).map_err(|_| Refusal::LiteStart(number));

@@ -1,6 +1,8 @@
-//! The telemetry stream: a client says who it is, the broker answers with the settings it must use.
+//! The bidirectional `Telemetry` stream.
 //!
-//! Every client waits for that answer before it starts. The stream stays open as a sign of life.
+//! A client sends its settings, and does not start until the broker responds with the settings that
+//! it must use. The stream then stays open as a liveness signal and delivers the broker's
+//! notifications.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -40,24 +42,25 @@ use crate::node::notices::Notice;
 use crate::service::Service;
 use crate::state;
 
-/// Delays after which a push consumer tries a failed message again, by attempt, in seconds.
+/// The default retry delays of a push consumer in seconds, indexed by attempt.
 const RETRY_DELAYS_S: [i64; 18] =
     [1, 5, 10, 30, 60, 120, 180, 240, 300, 360, 420, 480, 540, 600, 1200, 1800, 3600, 7200];
-/// Clients wait this long for the answer to their settings.
+/// The time that clients wait for the response to their settings.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(3);
-/// Notices that may wait for one client. More are not sent: a check comes again.
+/// The maximum number of queued notifications per client. Further ones are dropped, which is safe
+/// for transaction checks because they are repeated.
 const NOTICES_WAITING_MAX: usize = 64;
 
-/// What goes back to a client.
+/// The stream of commands from the broker to a client.
 pub(super) type Answers = Pin<Box<dyn Stream<Item = Result<v2::TelemetryCommand, Status>> + Send>>;
 
-/// A stream that only says why.
+/// Returns a stream that yields only an error status.
 pub(super) fn refused(refusal: &Refusal) -> Answers {
     let command = v2::TelemetryCommand { status: Some(codes::status(refusal)), command: None };
     Box::pin(futures::stream::iter([Ok(command)]))
 }
 
-/// Answers the client until it closes its side.
+/// Serves a telemetry stream until the client closes it or the node stops.
 pub(super) fn serve(
     service: Service,
     caller: Caller,
@@ -69,10 +72,10 @@ pub(super) fn serve(
     let state = (request.into_inner(), told, session);
     let answers = futures::stream::unfold(Some(state), |state| async move {
         let (mut commands, mut told, mut session) = state?;
-        // The connection has taken the last one.
+        // The stream is being polled again, so the connection has accepted the previous item.
         drop(session.unsent.take());
         loop {
-            // The client's side ending, its connection breaking, this node stopping: the stream ends.
+            // The stream ends when the client closes it, the connection fails or this node stops.
             let command = tokio::select! {
                 command = commands.message() => match command {
                     Ok(command) => command?,
@@ -83,7 +86,8 @@ pub(super) fn serve(
                         session.unsent = Some(held);
                         return Some((Ok(command), Some((commands, told, session))));
                     }
-                    // The client opens another one, with its new key.
+                    // The user's secret key has changed. End the stream, so that the client reopens
+                    // it with the new key.
                     None if session.service.node.has_old_key(&session.caller.access) => return None,
                     None => continue,
                 },
@@ -99,23 +103,25 @@ pub(super) fn serve(
     answers.boxed()
 }
 
-/// One stream of one client.
+/// The state of one telemetry stream.
 struct Session {
     service: Service,
-    /// Who opened the stream.
+    /// The context of the request that opened the stream.
     caller: Caller,
-    /// What has arrived of the next command.
+    /// The memory reservation for the received bytes of the next command.
     held: Option<Arc<HeldRequest>>,
-    /// What the last answer or command takes until the connection takes it.
+    /// The memory reservation for the last outgoing command, held until the connection accepts the
+    /// command.
     unsent: Option<Arc<HeldAnswer>>,
-    /// Notices for the client.
+    /// The sender of the client's notification queue.
     tell: mpsc::Sender<Waiting>,
-    /// Its number, once the client has said who it is.
+    /// The ID of the notification stream, set once the client has sent its settings.
     stream: Option<u64>,
 }
 
 impl Session {
-    /// `None`: only classic clients are told that, or this one may not send to the topic any more.
+    /// Converts a notification to a command. Returns `None` if it applies only to remoting clients,
+    /// or if the client may no longer send to the transaction's topic.
     fn to_client(&self, notice: Notice) -> Option<v2::TelemetryCommand> {
         let command = match notice {
             Notice::CheckTransaction { transaction_id, message } => {
@@ -152,7 +158,7 @@ impl Session {
     ) -> Option<Result<v2::TelemetryCommand, Status>> {
         let settings = match command.command {
             Some(Command::Settings(settings)) => Some(self.settings(settings).await),
-            // Answers to commands of the broker say nothing it needs to know.
+            // The broker has no use for the client's responses to its commands.
             _ => None,
         };
         if let Some(Ok(settings)) = &settings {
@@ -160,7 +166,8 @@ impl Session {
             let held = self.service.node.memory.answer(client_id, address);
             self.unsent = held.counting(settings.encoded_len()).await;
         }
-        // It counts as long as it waits for room.
+        // Release the request's memory only now, so that it stays counted while the response waits
+        // for budget.
         if let Some(held) = &self.held {
             held.clear();
         }
@@ -178,9 +185,10 @@ impl Session {
         })
     }
 
-    /// The client's settings with what the broker decides filled in.
+    /// Registers the client and returns its settings, completed with the values that the broker
+    /// controls.
     async fn settings(&mut self, mut settings: v2::Settings) -> Result<v2::Settings, Refusal> {
-        // Older clients for some languages do not say what they are.
+        // Older clients in some languages do not report their client type.
         let kind = kind(settings.client_type());
         let mut topics = Vec::new();
         let (kind, group) = match &mut settings.pub_sub {
@@ -195,7 +203,7 @@ impl Session {
                 let kind = kind.unwrap_or(ClientKind::PushConsumer);
                 let group = name(&self.caller, subscription.group.as_ref());
                 let record = self.group(&group).await?;
-                // What lies in a lite topic is always in order.
+                // Lite topics are always consumed in order.
                 subscription.fifo = Some(record.fifo || kind.is_lite());
                 subscription.receive_batch_size = Some(32);
                 subscription.long_polling_timeout =
@@ -208,7 +216,7 @@ impl Session {
                 (kind, group)
             }
             None => {
-                let text = "settings must say what is published or subscribed to";
+                let text = "the settings must include either publishing or subscription";
                 return Err(Refusal::Invalid(text.to_owned()));
             }
         };
@@ -220,7 +228,7 @@ impl Session {
     }
 
     async fn group(&self, group: &str) -> Result<wire::GroupRecord, Refusal> {
-        // The deadline of the stream may be years away.
+        // Use a separate timeout, because the stream's deadline may be years away.
         let deadline = Instant::now() + SETTINGS_TIMEOUT;
         let caller = Caller { deadline, ..self.caller.clone() };
         let subject = Subject::group(group);
@@ -251,15 +259,20 @@ impl Drop for Session {
     }
 }
 
-/// Attempts of a producer to send one message, of which the next follows at once. Three meet three
-/// brokers where the client goes from one to the next, and passes over those that failed before.
+/// Returns the number of send attempts for a client language. Each retry follows immediately.
+///
+/// Three attempts reach three different brokers if the client moves to the next broker and skips
+/// brokers that have failed.
 fn send_attempts(language: &str) -> i32 {
     match language {
-        // Attempts fall on any queue: a third of them, on average, on the node that just died.
+        // The Python client retries on any queue, so on average a third of the attempts reach the
+        // failed node.
         "PYTHON" => 16,
-        // It never forgets whom it put aside: all attempts of a send may be at one node.
+        // The Node.js client isolates a failed broker permanently, so all attempts of a send may
+        // reach the same node.
         "HTTP" | "NODE_JS" => 16,
-        // A broker that is away costs an attempt up to 5 s in a dial, which other sends wait for.
+        // In the Go client, dialing an unreachable broker takes up to 5 s of an attempt and blocks
+        // other sends.
         "GO" => 6,
         _ => 3,
     }
@@ -274,7 +287,7 @@ fn send_policy(max_attempts: i32) -> v2::RetryPolicy {
     v2::RetryPolicy { max_attempts, strategy: Some(strategy) }
 }
 
-/// How long after a failed attempt a push consumer of the group wants the next one.
+/// Returns the backoff that the group's push consumers apply after a failed delivery attempt.
 fn retry_policy(group: &wire::GroupRecord) -> v2::RetryPolicy {
     let strategy = match &group.backoff {
         None => customized(RETRY_DELAYS_S.iter().map(|seconds| seconds * 1000)),

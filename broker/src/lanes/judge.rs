@@ -1,5 +1,7 @@
-//! Decides who wants a message when its tag does not tell: conditions on properties are evaluated on a thread that
-//! serves no client, and not while messages are selected.
+//! Filter evaluation for messages whose tag hash does not decide the match.
+//!
+//! SQL92 conditions can be slow, so they are evaluated in time-limited rounds on a blocking thread,
+//! never during selection.
 
 use std::collections::HashMap;
 use std::collections::HashSet;
@@ -11,19 +13,22 @@ use super::filter::Filter;
 use crate::log::Record;
 use crate::state::IndexEntry;
 
-/// Messages that one round of judging reads, and their bytes.
+/// The maximum number of messages that one evaluation round reads.
 pub(super) const JUDGED_MAX: usize = 256;
+/// The size in bytes at which no more messages are added to an evaluation round.
 pub(super) const JUDGED_BYTES_MAX: u64 = 4 << 20;
-/// How long one round takes. A condition may take milliseconds for one message.
+/// The time budget of one evaluation round. A condition can take milliseconds per message.
 const JUDGING_MAX: Duration = Duration::from_millis(50);
-/// Receives that judge at the same time, unless it is quick: some conditions take long, and one processor is to be left for others.
+/// The maximum number of concurrent slow evaluations. Some conditions are expensive, and one CPU
+/// core must stay free for other work.
 pub(super) const JUDGES_MAX: usize = 1;
-/// Bytes of conditions times bytes of messages that take about a millisecond at the most.
+/// The maximum cost (condition bytes times message bytes) of a quick evaluation, which takes up to
+/// about a millisecond.
 const QUICK_MAX: usize = 100_000_000;
-/// What a condition takes for a message without properties, in such bytes.
+/// The fixed cost of evaluating a message without properties, expressed in message bytes.
 const MESSAGE_BYTES: usize = 512;
 
-/// Whether it takes little time to judge these messages with these filters.
+/// Returns whether evaluating these filters on these messages is estimated to be quick.
 pub(crate) fn is_quick<'a>(
     filters: impl IntoIterator<Item = &'a Filter>,
     messages: impl Iterator<Item = &'a Record>,
@@ -33,8 +38,11 @@ pub(crate) fn is_quick<'a>(
     conditions.saturating_mul(messages.map(properties).sum()) <= QUICK_MAX
 }
 
-/// Whether a filter wants each message, in their order; told of fewer when that takes long. `true` stands for a dead
-/// letter. What could not be read is wanted. `turn`: see [`super::Lanes::turn_to_judge`].
+/// Evaluates `filter` on each message in order, and returns the messages with whether they match.
+///
+/// The flag in the input marks a dead letter. An unreadable message counts as a match. The result
+/// covers only a prefix of `messages` if the time budget runs out. `turn` comes from
+/// [`super::Lanes::turn_to_judge`].
 pub(crate) async fn judge_all<E: Send + 'static>(
     filter: &Filter,
     messages: Vec<(bool, Result<Record, E>)>,
@@ -45,7 +53,7 @@ pub(crate) async fn judge_all<E: Send + 'static>(
     let judge = move || {
         let (_turn, begun) = (turn, std::time::Instant::now());
         let judged = messages.into_iter().enumerate().map_while(|(at, (dead_letter, message))| {
-            // Always judge the first message, so that the reader makes progress.
+            // Always evaluate the first message, so that the reader makes progress.
             if at > 0 && begun.elapsed() > JUDGING_MAX {
                 return None;
             }
@@ -57,31 +65,35 @@ pub(crate) async fn judge_all<E: Send + 'static>(
     if !needs_properties {
         return judge();
     }
-    // An error means that the node is ending.
+    // Joining fails if the node is shutting down.
     raftmq_env::task::spawn_blocking(judge).await.unwrap_or_default()
 }
 
-/// Who wants the messages whose tags do not tell.
+/// The results of the SQL92 filter evaluations for one receive request.
 #[derive(Debug, Default)]
 pub(crate) struct Judged {
-    /// The filters of the group's other subscriptions, for which this holds.
+    /// The filters of the group's other subscriptions. The results are valid only for this list.
     pub(super) others: Vec<Filter>,
-    /// By queue id and offset.
+    /// The results, by (queue id, offset).
     pub(super) wanted: HashMap<(u32, u64), Wanted>,
-    /// Those that could not be read, so that no filter has looked at them. They may be chosen, and not handed out.
+    /// Messages that could not be read and so were not evaluated. They may be selected, but must
+    /// not be delivered.
     pub(crate) unread: HashSet<(u32, u64)>,
-    /// The message with which the last round ended, and how many filters were asked and do not want it.
+    /// The message at which the last round stopped, and the number of filters that had already
+    /// rejected it.
     unfinished: Option<((u32, u64), usize)>,
 }
 
-/// Messages that are to be judged before more can be chosen, for these other filters.
+/// Messages that must be evaluated before selection can continue, with the filters of the group's
+/// other subscriptions.
 pub(crate) struct Unjudged {
     pub(crate) entries: Vec<((u32, u64), IndexEntry)>,
     pub(crate) others: Vec<Filter>,
 }
 
 impl Judged {
-    /// Judges what was read of `unjudged`: takes time.
+    /// Runs one evaluation round, which blocks the thread. `messages` has one item per pending
+    /// entry, `None` if it could not be read.
     pub(crate) fn judge(&mut self, own: &Filter, unjudged: Unjudged, messages: &[Option<Record>]) {
         let begun = std::time::Instant::now();
         self.judge_until(own, unjudged, messages, || begun.elapsed() > JUDGING_MAX);
@@ -108,12 +120,13 @@ impl Judged {
             let mut wanted = Wanted::Nowhere;
             for (number, filter) in filters.skip(before.map_or(0, |(_, count)| count)) {
                 if has_asked && is_over() {
-                    // The rest is for the next round, after others.
+                    // Yield to other requests; the next round resumes here.
                     self.unfinished = Some((*position, number));
                     return;
                 }
                 has_asked = true;
-                // What cannot be read now is chosen, and comes back: see `unread`.
+                // An unreadable message counts as a match. The caller pops it but postpones its
+                // delivery.
                 if message.as_ref().is_none_or(|it| filter.matches_message(it, entry.dead_letter)) {
                     wanted = if number == 0 { Wanted::Here } else { Wanted::Elsewhere };
                     break;
@@ -124,14 +137,14 @@ impl Judged {
     }
 }
 
-/// Who wants a message.
+/// The subscription of a consumer group that a message matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wanted {
-    /// The one who asks.
+    /// The filter of the requesting member matches.
     Here,
-    /// Another member of the group.
+    /// Only the filter of another member matches.
     Elsewhere,
-    /// Nobody: it is consumed.
+    /// No filter matches, so the message counts as consumed.
     Nowhere,
 }
 

@@ -1,8 +1,10 @@
-//! Index entries for a choice of messages. Other receives of its lane wait for it, and so it reads nothing.
+//! A per-request cache of index entries for message selection.
 //!
-//! Those of the newest messages are in memory. What else a choice lacks it notes: that is read on a thread that may
-//! wait for the disk, and then the choice begins again. Of new messages more are read than one receive takes: the lane
-//! keeps the rest for the next receives.
+//! Selection must not read from disk, because it blocks the dispatcher's other receive requests.
+//! The index entries of the newest messages are always in memory. For any other entry, selection
+//! records a cache miss; the caller reads the entry on a blocking thread and selects again. For new
+//! messages the caller reads more entries than it needs, and the dispatcher keeps the rest as
+//! read-ahead for later requests.
 
 use std::collections::BTreeMap;
 use std::collections::HashMap;
@@ -17,55 +19,58 @@ use crate::state::Candidate;
 use crate::state::IndexEntry;
 use crate::state::Receivable;
 
-/// What a choice lacks.
+/// Data that a selection needs from the state store.
 pub(crate) enum Unread {
     /// The index entry at a queue id and offset.
     Entry(u32, u64),
-    /// What is held behind a message: queue id, hash of the message group, offset of the message.
+    /// The deferred messages that are queued behind a message: (queue id, message group hash,
+    /// offset of that message).
     Behind(u32, u64, u64),
-    /// New messages of a queue, and how many index entries the last read of them found: this one may find twice as many.
+    /// A range of new messages: (queue id, offsets, number of entries in the previous read). The
+    /// next read may fetch twice that number.
     New(u32, Range<u64>, usize),
 }
 
-/// Index entries of new messages of a queue.
+/// The index entries of a range of new messages in one queue.
 pub(super) struct NewEntries {
-    /// Offsets of which all are known.
+    /// The range for which `entries` is complete.
     offsets: Range<u64>,
-    /// By offset, in order.
+    /// The entries, sorted by offset.
     entries: Vec<(u64, IndexEntry)>,
 }
 
 impl NewEntries {
-    /// How many there are.
     pub(super) fn count(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether the message at `offset` is one of them, or the next one.
+    /// Returns whether `offset` is in the range or directly follows it.
     fn reaches(&self, offset: u64) -> bool {
         (self.offsets.start..=self.offsets.end).contains(&offset)
     }
 }
 
-/// What was read for one receive.
+/// The index entries that were read for one receive request.
 #[derive(Default)]
 pub(crate) struct Known {
-    /// By queue id and offset; `None`: no such entry exists.
+    /// Entries by (queue id, offset). `None` means that the entry does not exist.
     entries: BTreeMap<(u32, u64), Option<IndexEntry>>,
-    /// Offsets of what is held behind a message, by what names that in [`Unread::Behind`].
+    /// The offsets of the deferred messages that are queued behind a message, keyed like
+    /// [`Unread::Behind`].
     behind: HashMap<(u32, u64, u64), Vec<u64>>,
-    /// By queue id.
+    /// The entries of new messages, by queue id.
     pub(super) new: BTreeMap<u32, NewEntries>,
 }
 
 impl Known {
-    /// How many index entries were read, other than those of new messages.
+    /// Returns the number of cached entries, excluding entries of new messages.
     pub(crate) fn count(&self) -> usize {
         self.entries.len()
     }
 
-    /// Reads what a receive of `count` messages lacks, and no more than may be enough: `wanted_max` messages that it may
-    /// want, more if they are new (see [`Unread::New`]). `ids` are those of group and topic.
+    /// Reads the cache misses of a request for `count` messages from the state store. Stops after
+    /// `wanted_max` entries that may match the filter, or later for new messages (see
+    /// [`Unread::New`]). `ids` is (group id, topic id).
     pub(crate) fn read(
         store: &StateStore,
         ids: (u32, u32),
@@ -118,14 +123,15 @@ impl Known {
         known
     }
 
-    /// Adds what was read next.
+    /// Adds the result of a later read.
     pub(crate) fn extend(&mut self, next: Self) {
         self.entries.extend(next.entries);
         self.behind.extend(next.behind);
         self.new.extend(next.new);
     }
 
-    /// `Some(None)`: there is no index entry. `None`: it has to be read first, and is noted for that.
+    /// Returns the candidate's index entry, or `Some(None)` if it does not exist. On a cache miss,
+    /// records the miss and returns `None`.
     pub(super) fn entry(
         &self,
         unread: &mut Vec<Unread>,
@@ -139,7 +145,8 @@ impl Known {
         found
     }
 
-    /// What was read of new messages of a queue from `offset` on: for this receive, or `ahead` by an earlier one.
+    /// Returns the cached entries of new messages from `offset` on, taken from this cache or from
+    /// the dispatcher's read-ahead, whichever reaches further.
     pub(super) fn read_entries<'a>(
         &'a self,
         queue_id: u32,
@@ -150,7 +157,8 @@ impl Known {
         read.filter(|read| read.reaches(offset)).max_by_key(|read| read.offsets.end)
     }
 
-    /// Offsets of what is held behind a message, as far as one receive may take it. `None`: see [`Self::entry`].
+    /// Returns the offsets of the deferred messages that are queued behind a message, up to the
+    /// request's count. On a cache miss, records the miss and returns `None`.
     pub(super) fn held_behind(
         &self,
         unread: &mut Vec<Unread>,
@@ -165,8 +173,9 @@ impl Known {
     }
 }
 
-/// New messages of a queue, in order; `read` is from [`Known::read_entries`]. One without an index entry is the last that can
-/// be chosen: it and those after it have to be read first.
+/// Returns the new messages of a queue in offset order, using the entries from
+/// [`Known::read_entries`]. Selection must stop at the first candidate without an index entry, and
+/// read the entries from there on.
 pub(super) fn new_candidates<'a>(
     state: Receivable<'a>,
     queue_id: u32,

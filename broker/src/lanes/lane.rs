@@ -1,19 +1,23 @@
-//! A lane: the leader's view of one consumer group in one topic, in which it chooses who gets what.
+//! The dispatcher, which assigns the messages of one topic to the members of one consumer group.
 //!
-//! Choosing works on small copies of the state (`state::receivable`), and reads nothing from the disk. The choice becomes a checkout command, and only what its
-//! outcome grants is delivered. Until then what was chosen is reserved, so that concurrent receives
-//! choose different messages and several checkouts can be under way.
+//! A dispatcher selects messages from small copies of the state (`state::receivable`) and never
+//! reads from disk. It proposes the selection as a pop command, and only the messages that the
+//! command grants are delivered. The selected messages stay reserved until the outcome is known, so
+//! concurrent receive requests select different messages and several pops can be pending.
 //!
 //! Lock order: `reservations` first, then the state.
 //!
-//! Invariants: checkouts of a lane are submitted in the order in which offsets were reserved; after an
-//! outcome that does not match, nothing new is reserved in the queues whose cursors it was to move until the outcomes
-//! of all such checkouts are in, and then choosing begins again at the replicated cursor. Lanes live as long as a
-//! leadership.
+//! Invariants:
 //!
-//! In a FIFO group one checkout is under way at a time in each queue: a message group lies in one queue.
+//! - A dispatcher submits pops in the order in which it reserved their offsets.
+//! - If the outcome of a pop differs from its selection, no new messages are reserved in the queues
+//!   whose cursors the pop was to advance. Selection restarts at the replicated cursor once all
+//!   pops that advance that cursor have completed.
+//! - A FIFO group has at most one pending pop per queue. This preserves order because a message
+//!   group is stored in a single queue.
+//! - A dispatcher is valid for one leader term.
 //!
-//! Not here: which messages a receive gets (`select`), and lite topics (`lite`).
+//! The selection algorithm is in `select`, and its variant for lite topics is in `lite`.
 
 use std::collections::BTreeMap;
 use std::collections::HashMap;
@@ -56,41 +60,45 @@ use crate::state::Receivable;
 use crate::state::SharedState;
 use crate::state::command::Command;
 
-/// Receives that may wait for messages of one group in one topic. More consumers than that gain
-/// nothing, and each costs a look now and then.
+/// The maximum number of long-polling receive requests per consumer group and topic. More consumers
+/// would add no throughput, and each waiting request costs a periodic poll.
 pub(crate) const WAITING_MAX: usize = 1024;
-/// Index entries that all lanes together keep for their next receives; each takes about 100 bytes.
+/// The maximum number of read-ahead index entries across all dispatchers, at about 100 bytes each.
 const AHEAD_MAX: usize = 131_072;
-/// Deliveries that wait for their first renewal; each takes 48 bytes. The oldest make room for others, and are renewed when
-/// their time is nearly over.
+/// The maximum number of tracked deliveries that await their first renewal, at 48 bytes each. The
+/// oldest are evicted first, and are then renewed shortly before their invisible time expires.
 const ARRIVED_MAX: usize = 65_536;
-/// Confirmed deliveries that a clean-up looks at in one step: receives wait for their lock.
+/// The number of confirmed deliveries that cleanup checks per batch. Batches are small because
+/// receive requests need the same lock.
 const CONFIRMED_STEP: usize = 1024;
-/// Bytes of the long filters of all lanes. Every node keeps them, and the leader several times.
+/// The byte budget for the long filters of all dispatchers. Every node stores these filters, and
+/// the leader stores several copies.
 const FILTER_BYTES_MAX: usize = 64 << 20;
 
-/// One consumer group in one topic.
+/// The leader's dispatch state for one consumer group in one topic.
 pub(crate) struct Lane {
     reservations: Mutex<Reservations>,
     arrived: Mutex<Vec<Waiters>>,
     pub(super) lite: LiteLane,
     waiting: Arc<Semaphore>,
-    /// Held by the one receive that reads index entries: the others want the same, and look again when it has chosen. In a
-    /// group of classic consumers, held by the member that stores where the group begins.
+    /// A single permit for reading index entries. Other receive requests need the same entries, so
+    /// they wait for the holder to finish its selection and then select again. In a group of
+    /// remoting clients, the member that stores the group's initial offsets holds the permit.
     pub(crate) reading: Semaphore,
-    /// Deliveries that went to their client in this leadership: nonce by (queue id, offset).
+    /// The nonces of the deliveries that were sent to their client in this term, by (queue id,
+    /// offset).
     confirmed: Mutex<BTreeMap<(u32, u64), u64>>,
     filters: Mutex<Filters>,
-    /// For the one receive or pull that looks at properties of messages, see [`Lanes::turn_to_judge`].
+    /// A single permit for evaluating SQL92 filters. See [`Lanes::turn_to_judge`].
     pub(crate) judging: Arc<Semaphore>,
 }
 
-/// The receives with one subscription that wait for messages.
+/// The long-polling receive requests that share a subscription.
 struct Waiters {
     subscription: wire::Subscription,
-    /// Wakes one of them.
+    /// Wakes one waiting request.
     woken: Arc<Notify>,
-    /// When one of them last looked without being woken.
+    /// The last time that a waiting request polled without being woken.
     looked: Option<Instant>,
 }
 
@@ -100,21 +108,23 @@ impl Waiters {
     }
 }
 
-/// Bytes of a subscription that count for [`FILTER_BYTES_MAX`].
+/// Returns the bytes that a subscription counts against [`FILTER_BYTES_MAX`], or 0 for a short
+/// filter.
 pub(crate) fn long_bytes(subscription: &wire::Subscription) -> usize {
     Some(subscription.expression.len()).filter(|bytes| *bytes > SHORT_BYTES_MAX).unwrap_or(0)
 }
 
-/// Filters of the group's subscriptions, and when somebody last received or had messages with them.
+/// The parsed filters of a group's subscriptions.
 #[derive(Default)]
 struct Filters {
     known: Vec<Known>,
-    /// As of which change of the subscriptions.
+    /// The log index of the subscription change that this cache reflects.
     changed_at: Option<u64>,
 }
 
 impl Filters {
-    /// Catches up with the group's subscriptions, which last changed at `changed_at`.
+    /// Synchronizes the cache with the group's subscriptions, which last changed at log index
+    /// `changed_at`.
     fn update(&mut self, changed_at: u64, subscriptions: impl FnOnce() -> Vec<wire::Subscription>) {
         if self.changed_at.replace(changed_at) == Some(changed_at) {
             return;
@@ -130,25 +140,29 @@ impl Filters {
     }
 }
 
-/// A subscription of the group.
+/// One subscription of the group and its parsed filter.
 struct Known {
     subscription: wire::Subscription,
-    /// None: it no longer parses, and wants nothing.
+    /// `None` if the expression no longer parses, in which case it matches nothing.
     filter: Option<Filter>,
+    /// The last time that a consumer received with this subscription or had messages in flight with
+    /// it.
     seen: Instant,
 }
 
-/// All lanes of a leadership.
+/// All dispatchers of the current leader term, and the budgets that they share.
 pub struct Lanes {
     lanes: Mutex<Leading>,
-    /// Who looks at properties of messages: see [`Self::turn_to_judge`].
+    /// Limits concurrent slow filter evaluations across dispatchers. See [`Self::turn_to_judge`].
     judging: Arc<Semaphore>,
-    /// Room for index entries, see [`Self::keep_ahead`].
+    /// One permit per read-ahead index entry. See [`Self::keep_ahead`].
     ahead: Arc<Semaphore>,
-    /// Deliveries that went to their client, and when, the oldest first: see [`Self::take_arrived`]. While another node
-    /// leads, those that went through this one: the next leader may not know.
+    /// Deliveries that were sent to their client and await their first renewal, with the time,
+    /// oldest first. See [`Self::take_arrived`]. A follower records the deliveries that it
+    /// forwarded, because the next leader may not know about them.
     arrived: Mutex<VecDeque<(Instant, wire::Receipt)>>,
-    /// Sum of [`long_bytes`] over all subscriptions, while this node leads. Each clean-up counts it again.
+    /// The sum of [`long_bytes`] over all subscriptions, maintained while this node is the leader.
+    /// Each cleanup recomputes it.
     pub(crate) filter_bytes: AtomicUsize,
 }
 
@@ -163,13 +177,14 @@ impl Default for Lanes {
 #[derive(Default)]
 struct Leading {
     term: u64,
-    /// By topic id and group id.
+    /// The dispatchers, by topic id and then by group id.
     by_topic: HashMap<u32, HashMap<u32, Arc<Lane>>>,
 }
 
 impl Lanes {
-    /// The lane of (group, topic) in the leadership of `term`, or in a later one: who still asks for an earlier one is
-    /// about to end.
+    /// Returns the dispatcher for `ids` (group id, topic id), creating it if necessary. A newer
+    /// `term` discards all existing dispatchers. A caller with a stale term gets the current
+    /// dispatcher, because its request is about to end anyway.
     pub(crate) fn lane(&self, term: u64, ids: (u32, u32)) -> Arc<Lane> {
         let mut leading = self.lanes.lock();
         if leading.term < term {
@@ -179,10 +194,10 @@ impl Lanes {
         of_topic.entry(ids.0).or_insert_with(|| Arc::new(Lane::new())).clone()
     }
 
-    /// Checks whether there is room for a further subscription.
+    /// Checks that the filter budget can hold another subscription.
     ///
     /// # Errors
-    /// Its filter is long, and there are too many of those.
+    /// Returns `Limit::FilterBytes` if the filter is long and would exceed [`FILTER_BYTES_MAX`].
     pub(crate) fn check_room(&self, subscription: &wire::Subscription) -> Result<(), Refusal> {
         let bytes = long_bytes(subscription);
         if bytes > 0 && self.filter_bytes.load(Ordering::Relaxed) + bytes > FILTER_BYTES_MAX {
@@ -192,10 +207,11 @@ impl Lanes {
         Ok(())
     }
 
-    /// The lanes that receives have used in the leadership of `term`, with their ids.
+    /// Returns the dispatchers that were used in `term`, each with its (group id, topic id).
     pub(crate) fn used(&self, term: u64) -> Vec<((u32, u32), Arc<Lane>)> {
         let topic_ids = Vec::from_iter(self.lanes.lock().by_topic.keys().copied());
-        // One by one: sends and receives wait for the lock, and so does `apply`.
+        // Lock once per topic, because sends, receives and the state machine all contend for this
+        // lock.
         let of_topic = |topic_id: u32| {
             let leading = self.lanes.lock();
             let lanes = leading.by_topic.get(&topic_id).filter(|_| leading.term == term);
@@ -205,18 +221,21 @@ impl Lanes {
         topic_ids.into_iter().flat_map(of_topic).collect()
     }
 
-    /// Waits until a receive or pull of this lane may look at properties of messages. Of each lane one waits with those of
-    /// the others, so that a consumer group with very many of them does not delay others; what is quick waits for no other lane.
-    /// `of_lane`: the permit of
-    /// [`Lane::judging`], if the caller has it already. The work itself has to hold the result, since it continues after the
-    /// client has gone.
+    /// Waits until a receive or pull request of this dispatcher may evaluate SQL92 filters.
+    ///
+    /// The request first acquires [`Lane::judging`], unless it passes that permit in `of_lane`.
+    /// Only one request per dispatcher then queues for the global permit, so a consumer group with
+    /// many requests cannot starve other groups. A quick evaluation needs no global permit.
+    ///
+    /// The evaluation task must own the returned permits, because it keeps running after the client
+    /// disconnects.
     pub(crate) async fn turn_to_judge(
         &self,
         lane: &Lane,
         of_lane: Option<OwnedSemaphorePermit>,
         is_quick: bool,
     ) -> Vec<OwnedSemaphorePermit> {
-        // An error means that the semaphore was closed, which nobody does.
+        // Acquiring fails only if the semaphore is closed, which never happens.
         let mut turns = Vec::from_iter(of_lane);
         if turns.is_empty() {
             turns.extend(lane.judging.clone().acquire_owned().await);
@@ -227,14 +246,15 @@ impl Lanes {
         turns
     }
 
-    /// Keeps what a receive read of new messages for the next ones of its lane: as long as there is room.
+    /// Keeps the index entries of new messages that one receive request read for the following
+    /// requests, if the read-ahead budget allows.
     pub(crate) fn keep_ahead(&self, lane: &Lane, read: super::known::Known) {
         if read.new.is_empty() {
             return;
         }
         let ahead = &mut lane.reservations.lock().ahead;
         for (queue_id, new) in read.new {
-            // What was there makes room.
+            // Release the previous entries' share of the budget first.
             ahead.remove(&queue_id);
             if let Ok(room) = self.ahead.clone().try_acquire_many_owned(new.count() as u32) {
                 ahead.insert(queue_id, (new, room));
@@ -242,7 +262,8 @@ impl Lanes {
         }
     }
 
-    /// Notes that a delivery went to its client. `term`: that of this node's leadership, if it leads.
+    /// Records that a delivery was sent to its client. `term` is `None` unless this node is the
+    /// leader.
     pub(crate) fn confirm(&self, term: Option<u64>, receipt: wire::Receipt) {
         if let Some(term) = term {
             self.lane(term, (receipt.group_id, receipt.topic_id)).confirm(&receipt);
@@ -254,17 +275,19 @@ impl Lanes {
         arrived.push_back((Instant::now(), receipt));
     }
 
-    /// Deliveries that went to their client within the last `age` and wait for their first renewal, as far as this node
-    /// knows.
+    /// Returns the deliveries that this node recorded as sent within the last `age` and that await
+    /// their first renewal.
     pub(crate) fn arrived_within(&self, age: Duration) -> Vec<wire::Receipt> {
         let arrived = self.arrived.lock();
         let lately = arrived.iter().rev().take_while(|(at, _)| at.elapsed() < age);
         lately.map(|(_, receipt)| *receipt).collect()
     }
 
-    /// Looks at up to 16 times `count` deliveries that arrived at least `age` ago, and returns about `count` that are still
-    /// kept for their clients and were never renewed. They stay noted until they are: if this node loses its leadership
-    /// before, the next leader has to hear of them.
+    /// Returns about `count` deliveries that were confirmed at least `age` ago, are still owned by
+    /// their client and were never renewed. Scans at most `16 * count` deliveries.
+    ///
+    /// The returned deliveries stay tracked until they are renewed, so that this node can report
+    /// them to the next leader if it loses leadership first.
     pub(crate) fn take_arrived(
         &self,
         state: &SharedState,
@@ -295,7 +318,8 @@ impl Lanes {
         kept
     }
 
-    /// Forgets the lane of a group or topic that is gone.
+    /// Removes the dispatcher for `ids` (group id, topic id), for example after the group or topic
+    /// was deleted.
     pub(crate) fn forget(&self, ids: (u32, u32)) {
         let mut leading = self.lanes.lock();
         if let Some(of_topic) = leading.by_topic.get_mut(&ids.1) {
@@ -306,8 +330,8 @@ impl Lanes {
         }
     }
 
-    /// Wakes receives of every group that consumes one of these topics; `places` are topic id and queue id, by
-    /// topic.
+    /// Wakes receive requests of every group that consumes one of the given topics. `places` holds
+    /// (topic id, queue id) pairs, grouped by topic.
     pub(crate) fn wake(&self, places: &[(u32, u32)]) {
         let leading = self.lanes.lock();
         for of_one in places.chunk_by(|one, other| one.0 == other.0) {
@@ -316,14 +340,15 @@ impl Lanes {
         }
     }
 
-    /// Wakes receives of clients that subscribe to one of these lite topics: (topic id, queue id), by topic.
+    /// Wakes receive requests of the subscribers of `lite_topics`, which holds (topic id, queue id)
+    /// pairs, grouped by topic.
     pub(crate) fn wake_lite(&self, state: &SharedState, lite_topics: &[(u32, u32)]) {
         for of_one in lite_topics.chunk_by(|one, other| one.0 == other.0) {
             let topic_id = of_one[0].0;
             let lanes = self.lanes.lock().by_topic.get(&topic_id).cloned().unwrap_or_default();
             for (group_id, lane) in lanes {
                 let ids = (group_id, topic_id);
-                // Of very many groups, few subscribe to each.
+                // There may be many groups, but each lite topic has subscribers in only a few.
                 let subscribed = state.read().consumptions.get(&ids).map(|own| {
                     let has =
                         |(_, queue_id): &&(u32, u32)| own.lite.subscriber_count(*queue_id) > 0;
@@ -336,7 +361,7 @@ impl Lanes {
         }
     }
 
-    /// Wakes a receive of this lane, if there is one.
+    /// Wakes receive requests of the dispatcher for `ids` (group id, topic id), if it exists.
     pub(crate) fn wake_lane(&self, ids: (u32, u32)) {
         let leading = self.lanes.lock();
         if let Some(lane) = leading.by_topic.get(&ids.1).and_then(|lanes| lanes.get(&ids.0)) {
@@ -345,37 +370,38 @@ impl Lanes {
     }
 }
 
-/// What a choice came to.
+/// The outcome of one selection. The variants that require a retry return the unused proposal slot.
 pub(crate) enum Choice {
-    /// Something was chosen.
+    /// Messages were selected, and their pop was submitted.
     Made(PendingCheckout),
-    /// There is nothing.
+    /// No message is available.
     Nothing,
-    /// Some messages have to be judged first.
+    /// The caller must evaluate filters on these messages and select again.
     Unjudged(Slot, Unjudged),
-    /// Some index entries have to be read first.
+    /// The caller must read these index entries and select again.
     Unread(Slot, Vec<Unread>),
 }
 
-/// A checkout on its way, and the index entries of what it asks for.
+/// A submitted pop whose outcome is not yet known, with the index entries of its messages.
 pub(crate) struct PendingCheckout {
     pub(crate) submitted: Submitted,
     pub(crate) entries: IndexEntries,
     pub(super) reservation: Reservation,
-    /// More could have been chosen.
+    /// Whether more messages could have been selected.
     pub(crate) more: bool,
 }
 
-/// Submits the checkout of what was picked.
+/// Submits the pop command for a selection.
 pub(super) fn submit(selection: Selection, request: &Request<'_>, slot: Slot) -> PendingCheckout {
     let mut queues: Vec<_> = selection.queues.into_values().collect();
     queues.sort_by_key(|queue| queue.queue_id);
-    // The order of a message group is that of its queue.
+    // A message group must be delivered in queue order.
     queues.iter_mut().for_each(|queue| queue.again.sort_unstable());
     let again =
         queues.iter().flat_map(|queue| queue.again.iter().map(|offset| (queue.queue_id, *offset)));
     let moved = queues.iter().filter(|queue| queue.next_offset > queue.from_offset);
-    // Without either, the messages of a lost answer become visible again soon and do not block others.
+    // Only FIFO and auto-renewed deliveries need the attempt id. Otherwise the messages of a lost
+    // response soon become visible again and block no others.
     let may_repeat = request.fifo || request.renew;
     let attempt_hash = if may_repeat { request.attempt_hash } else { 0 };
     let reservation = Reservation {
@@ -412,7 +438,7 @@ impl Lane {
         }
     }
 
-    /// Chooses up to `request.count` messages and submits their checkout to `slot`.
+    /// Selects up to `request.count` messages and submits their pop to `slot`.
     pub(crate) fn choose(&self, state: &SharedState, request: &Request<'_>, slot: Slot) -> Choice {
         let mut reservations = self.reservations.lock();
         let state = request.receivable(state);
@@ -425,7 +451,8 @@ impl Lane {
             return Choice::Unread(slot, selection.unread);
         }
         if selection.queues.is_empty() && !selection.unjudged.is_empty() {
-            // The next choice begins at the same places, and so with what is judged now.
+            // Leave the scan positions unchanged, so that the retry starts with the messages that
+            // the caller evaluates now.
             let entries = selection.unjudged;
             return Choice::Unjudged(slot, Unjudged { entries, others });
         }
@@ -436,18 +463,18 @@ impl Lane {
             }
             return Choice::Nothing;
         }
-        // Under the lock: the log sees checkouts in the order of their reservations.
+        // Submit under the lock, so that pops enter the log in reservation order.
         let pending = submit(selection, request, slot);
         reservations.begin(&pending.reservation);
         Choice::Made(pending)
     }
 
-    /// What wakes a receive of a client that subscribes to lite topics.
+    /// Returns the notifier that wakes this client's receive requests for lite topics.
     pub(crate) fn woken_lite(&self, client_id: &str) -> Arc<Notify> {
         self.lite.woken(client_id)
     }
 
-    /// What wakes a receive with this subscription.
+    /// Returns the notifier that wakes a receive request with this subscription.
     pub(crate) fn woken(&self, subscription: &wire::Subscription) -> Arc<Notify> {
         let mut arrived = self.arrived.lock();
         if let Some(known) = arrived.iter().find(|known| known.subscription == *subscription) {
@@ -458,8 +485,8 @@ impl Lane {
         woken
     }
 
-    /// Whether a receive that nothing has woken is to look for messages. A look costs time for each queue, and one in this
-    /// `interval` serves all that wait for `woken`.
+    /// Returns whether a receive request that was not woken should poll for messages. A poll visits
+    /// every queue, so one poll per `interval` serves all requests that wait on `woken`.
     pub(crate) fn is_time_to_look(&self, woken: &Arc<Notify>, interval: Duration) -> bool {
         let mut arrived = self.arrived.lock();
         let own = arrived.iter_mut().find(|known| Arc::ptr_eq(&known.woken, woken));
@@ -471,17 +498,18 @@ impl Lane {
         is_time
     }
 
-    /// Wakes one waiting receive of each subscription: a message that one does not want may be for another.
+    /// Wakes one waiting receive request per subscription, because a message may match only some of
+    /// the filters.
     pub(crate) fn wake(&self) {
         let mut arrived = self.arrived.lock();
         arrived.retain(Waiters::is_used);
         arrived.iter().for_each(|waiters| waiters.woken.notify_one());
     }
 
-    /// A place among those that wait here, while it is held.
+    /// Acquires the permit that a receive request holds while it long-polls.
     ///
     /// # Errors
-    /// All are taken.
+    /// Returns `Limit::WaitingReceives` if [`WAITING_MAX`] requests are already waiting.
     pub(crate) fn wait(&self, group: &str, topic: &str) -> Result<OwnedSemaphorePermit, Refusal> {
         self.waiting.clone().try_acquire_owned().map_err(|_| {
             let (group, topic) = (group.to_owned(), topic.to_owned());
@@ -489,7 +517,7 @@ impl Lane {
         })
     }
 
-    /// The filters of the group's other subscriptions.
+    /// Returns the filters of the group's other subscriptions.
     fn others(&self, state: Receivable<'_>, cursors: &Cursors, own: &Filter) -> Vec<Filter> {
         if cursors.subscription_count <= 1 {
             return Vec::new();
@@ -500,7 +528,8 @@ impl Lane {
         filters.filter(|filter| *filter != own).cloned().collect()
     }
 
-    /// Notes the subscriptions of the group, so that they expire although no receive gets as far as choosing.
+    /// Starts tracking the group's subscriptions, so that they expire even if no receive request
+    /// reaches selection.
     pub(crate) fn note_filters(&self, state: &SharedState, ids: (u32, u32)) {
         let mut filters = self.filters.lock();
         let Some(changed_at) = state.read().consumptions.get(&ids).map(|it| it.subscriptions_at)
@@ -513,7 +542,7 @@ impl Lane {
         });
     }
 
-    /// Somebody receives with this subscription.
+    /// Marks the subscription as in use, which postpones its expiry.
     pub(crate) fn seen(&self, subscription: &wire::Subscription) {
         let known = &mut self.filters.lock().known;
         if let Some(known) = known.iter_mut().find(|known| known.subscription == *subscription) {
@@ -521,7 +550,9 @@ impl Lane {
         }
     }
 
-    /// Subscriptions of the group with which nobody received for so long. Who still works on messages will receive again.
+    /// Returns the group's subscriptions that no receive request has used for `duration`. A
+    /// subscription with messages in flight counts as in use, because its consumer will receive
+    /// again.
     pub(crate) fn unseen_for(
         &self,
         duration: Duration,
@@ -536,7 +567,8 @@ impl Lane {
             };
             unseen.map(with_hash).collect()
         };
-        // The lane learns that one has gone when somebody receives.
+        // Check against the state, because the cache may still hold subscriptions that were removed
+        // since the last receive request.
         let unseen = state.find_all(&unseen, |state, (subscription, hash)| {
             let consumption = state.consumptions.get(&ids)?;
             let is_out = hash.is_some_and(|hash| consumption.is_out_with(hash, state.time_ms));
@@ -556,7 +588,8 @@ impl Lane {
         self.confirmed.lock().get(&(receipt.queue_id, receipt.offset)) == Some(&receipt.nonce)
     }
 
-    /// Forgets the filters of subscriptions that have ended. Receives do so, too, but none may come.
+    /// Drops the cached filters of removed subscriptions. Selection also does this, but an idle
+    /// group runs no selection.
     fn forget_filters(&self, state: &SharedState, ids: (u32, u32)) {
         self.arrived.lock().retain(Waiters::is_used);
         let mut reservations = self.reservations.lock();
@@ -571,7 +604,8 @@ impl Lane {
         }
     }
 
-    /// Forgets deliveries that have ended, and what was read ahead: perhaps no receive needs it any more.
+    /// Drops completed deliveries, stale filters, departed lite topic clients and the read-ahead
+    /// entries, which may no longer be needed.
     pub(crate) fn forget_ended(&self, state: &SharedState, ids: (u32, u32)) {
         self.reservations.lock().ahead.clear();
         self.forget_filters(state, ids);
@@ -589,7 +623,7 @@ impl Lane {
             });
             let mut confirmed = self.confirmed.lock();
             for (position, nonce) in ended {
-                // Another delivery may have been confirmed meanwhile.
+                // A newer delivery may have been confirmed while the lock was released.
                 if confirmed.get(&position) == Some(&nonce) {
                     confirmed.remove(&position);
                 }
@@ -601,7 +635,7 @@ impl Lane {
 }
 
 impl PendingCheckout {
-    /// Waits for the outcome, and takes back what was reserved.
+    /// Waits for the outcome of the pop and releases its reservation.
     pub(crate) async fn decided(
         self,
         lane: &Lane,
@@ -614,7 +648,7 @@ impl PendingCheckout {
             false => lane.reservations.lock().end(&reservation, matched),
         }
         if !matched {
-            // Who looked meanwhile found it reserved, and waits.
+            // Other requests may have skipped the reserved messages and started to wait.
             lane.wake();
         }
         (entries, outcome)
@@ -636,7 +670,8 @@ mod tests {
     use crate::state::command::NewMessage;
     use crate::state::command::Send;
 
-    /// Topic 1 with three messages in each of two queues and none in the third, and group 1, which consumes it.
+    /// Creates topic 1 and subscribes group 1 to it. Queues 0 and 1 get three messages each, and
+    /// queue 2 stays empty.
     async fn fill(node: &Node) {
         node.until_leading().await;
         let message = |id: u32| NewMessage {
@@ -706,18 +741,18 @@ mod tests {
     async fn a_choice_reads_nothing_from_the_disk() {
         let (node, raft, _directory) = assemble_alone().await;
         fill(&node).await;
-        // As after a start.
+        // Empty the in-memory index, as after a restart.
         node.state.write().recent = RecentIndex::default();
         let newer = NewMessage { queue_id: 2, message_id: "newer".into(), ..NewMessage::default() };
         let send = Command::Send(Send { topic_id: 1, messages: vec![newer] });
         node.proposer.propose(&send).await.unwrap();
         let (lane, mut known) = (Lane::new(), Known::default());
         let Choice::Unread(_, unread) = choose(&node, &lane, &known, 1, false).await else {
-            panic!("index entries came from the disk, or a newer message went before the others")
+            panic!("the selection read from disk, or a newer message overtook older ones")
         };
         known.extend(Known::read(node.raft.store(), (1, 1), unread, &Filter::All, 32, 33));
         let Choice::Made(pending) = choose(&node, &lane, &known, 32, false).await else {
-            panic!("nothing was chosen of what was read")
+            panic!("no message was selected after the index entries were read")
         };
         assert_eq!(pending.entries.len(), 7);
         raft.shutdown().await;
@@ -761,10 +796,11 @@ mod tests {
         }
         let (lane, known, judged) = (Lane::new(), Known::default(), Judged::default());
         let choice = choose_with(&node, &lane, &known, 1, false, &own.0, &judged).await;
-        let Choice::Made(pending) = choice else { panic!("nothing was chosen") };
+        let Choice::Made(pending) = choice else { panic!("no message was selected") };
         assert_eq!(Vec::from_iter(pending.entries.into_keys()), [(2, MANY)]);
 
-        // A member whose filter has changed finds its messages without a pause, too. Afterwards it waits.
+        // A member whose filter has changed also scans all expired deliveries without a pause, and
+        // only then waits.
         let changed = Filter::parse(wire::FilterType::Tag, "another").unwrap();
         node.proposer.propose(&subscribe(&Filter::All)).await.unwrap();
         let (lane, mut looks) = (Lane::new(), 0);
@@ -772,12 +808,12 @@ mod tests {
         while looks == 0 || woken.notified().now_or_never().is_some() {
             let choice = choose_with(&node, &lane, &known, 1, false, &changed, &judged).await;
             if let Choice::Made(pending) = choice {
-                // It passed over new messages.
+                // The selection skipped new messages.
                 pending.decided(&lane).await.1.unwrap();
                 woken.notify_one();
             }
             looks += 1;
-            assert!(looks < 9, "it never waits");
+            assert!(looks < 9, "the receive never starts to wait");
         }
         assert!(looks >= 3, "{looks}");
         raft.shutdown().await;
@@ -787,7 +823,8 @@ mod tests {
     async fn what_is_kept_for_a_client_goes_to_nobody_until_that_client_is_gone() {
         let (node, raft, _directory) = assemble_alone().await;
         fill(&node).await;
-        // Of a group with several filters, each member looks first for what came back with its own.
+        // In a group with several filters, a member first scans the expired deliveries of its own
+        // filter.
         let other = Filter::parse(wire::FilterType::Tag, "other").unwrap();
         node.proposer.propose(&subscribe(&other)).await.unwrap();
         let part = |queue_id| wire::QueueCheckout {
@@ -800,7 +837,7 @@ mod tests {
             group_id: 1,
             topic_id: 1,
             queues: vec![part(0), part(1)],
-            // Long ago, as after a restart.
+            // The invisible time expired long ago, as after a restart.
             visible_at_ms: 1,
             renew_client_id: "owner".to_owned(),
             filter_hash: Filter::All.hash(),
@@ -809,7 +846,7 @@ mod tests {
         node.proposer.propose(&Command::Checkout(checkout)).await.unwrap();
         let (lane, known) = (Lane::new(), Known::default());
         let choice = choose(&node, &lane, &known, 1, false).await;
-        assert!(matches!(choice, Choice::Nothing), "the owner may live");
+        assert!(matches!(choice, Choice::Nothing), "the owner may still be alive");
         let release = wire::ReleaseClient { client_id: "owner".to_owned(), visible_at_ms: 1 };
         node.proposer.propose(&Command::ReleaseClient(release)).await.unwrap();
         let choice = choose(&node, &lane, &known, 1, false).await;
@@ -821,7 +858,7 @@ mod tests {
     async fn a_condition_reads_no_more_messages_than_a_receive_needs() {
         let (node, raft, _directory) = assemble_alone().await;
         fill(&node).await;
-        // Three messages came back.
+        // Create three expired deliveries.
         let part =
             wire::QueueCheckout { next_offset: 3, taken: vec![0, 1, 2], ..Default::default() };
         let checkout = wire::Checkout {
@@ -835,12 +872,12 @@ mod tests {
         let condition = Filter::parse(wire::FilterType::Sql, "a = 1").unwrap();
         let (lane, known, mut judged) = (Lane::new(), Known::default(), Judged::default());
         let choice = choose_with(&node, &lane, &known, 1, false, &condition, &judged).await;
-        let Choice::Unjudged(_, unjudged) = choice else { panic!("no message was looked at") };
+        let Choice::Unjudged(_, unjudged) = choice else { panic!("no evaluation was requested") };
         assert_eq!(unjudged.entries.len(), 1);
-        // What cannot be read counts as wanted.
+        // An unreadable message counts as a match.
         judged.judge(&condition, unjudged, &[None]);
         let choice = choose_with(&node, &lane, &known, 1, false, &condition, &judged).await;
-        assert!(matches!(choice, Choice::Made(_)), "it goes on with other messages");
+        assert!(matches!(choice, Choice::Made(_)), "the evaluated message was not selected");
         raft.shutdown().await;
     }
 
@@ -852,21 +889,21 @@ mod tests {
         node.proposer.propose(&subscribe(&condition)).await.unwrap();
         let lane = Lane::new();
         let choice = choose(&node, &lane, &Known::default(), 1, false).await;
-        let Choice::Made(pending) = choice else { panic!("its messages are read first") };
+        let Choice::Made(pending) = choice else { panic!("the selection needed an evaluation") };
         pending.decided(&lane).await.1.unwrap();
 
         let unseen = || lane.unseen_for(Duration::ZERO, &node.state, (1, 1));
         assert_eq!(
             unseen(),
             [condition.subscription()],
-            "somebody works on a message of the other"
+            "the other subscription has a message in flight and must not expire"
         );
         let subscription = Some(condition.subscription());
         let unsubscribe = wire::Unsubscribe { group_id: 1, topic_id: 1, subscription };
         node.proposer.propose(&Command::Unsubscribe(unsubscribe)).await.unwrap();
-        assert!(unseen().is_empty(), "it would be removed again and again");
+        assert!(unseen().is_empty(), "a removed subscription must not expire again");
         lane.forget_ended(&node.state, (1, 1));
-        assert_eq!(lane.filters.lock().known.len(), 1, "it stays in memory");
+        assert_eq!(lane.filters.lock().known.len(), 1, "the removed filter is still cached");
         raft.shutdown().await;
     }
 
@@ -876,8 +913,8 @@ mod tests {
         fill(&node).await;
         let lane = Lane::new();
         let choice = choose(&node, &lane, &Known::default(), 32, false).await;
-        let Choice::Made(mut pending) = choice else { panic!("nothing was chosen") };
-        // As after a reset that came before it: something else was handed out than it asked for.
+        let Choice::Made(mut pending) = choice else { panic!("no message was selected") };
+        // Make the outcome differ from the selection, as after a concurrent offset reset.
         pending.entries.clear();
         let woken = lane.woken(&Filter::All.subscription());
         pending.decided(&lane).await.1.unwrap();
@@ -930,7 +967,7 @@ mod tests {
                 wire::Checkout { group_id, topic_id, queues, visible_at_ms, ..Default::default() };
             Command::Checkout(checkout)
         };
-        // All come back, and somebody takes the first one again.
+        // All deliveries expire, and then the first message is redelivered.
         let all = wire::QueueCheckout {
             queue_id: 2,
             next_offset: MANY + 1,
@@ -990,7 +1027,7 @@ mod tests {
         while let Choice::Made(pending) = choose(&node, &lane, &Known::default(), 2, true).await {
             queue_ids.extend(pending.reservation.queue_ids);
         }
-        // Not the rest of a queue before it is known what became of the first part.
+        // The rest of a queue is not selected while the pop of its first part is pending.
         assert_eq!(queue_ids, [0, 1]);
         raft.shutdown().await;
     }

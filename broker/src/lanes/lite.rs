@@ -1,14 +1,19 @@
-//! Choosing among lite topics: a member is handed messages of those it subscribes to.
+//! Message selection for lite topics, which are named queues inside a parent topic.
 //!
-//! A member's lite topics may be thousands, so nobody looks at all of them for each message: those that
-//! may have something for it are noted when something happens to them, and looked at in turn. Of several
-//! subscribers of a lite topic one gets the next messages, so only one that waits is woken.
+//! A member receives only from the lite topics that it subscribes to. It may subscribe to
+//! thousands, so they are not scanned for each message. Instead, an event on a lite topic marks it
+//! as ready for a member, and the member polls its ready lite topics round-robin. Only one
+//! subscriber can get the next messages of a lite topic, so only one waiting subscriber is woken.
 //!
-//! Invariants: a lite topic's messages go out in its order, nothing further while one of them is out; a
-//! lite topic has one checkout under way at a time, several lite topics may have theirs at once; a shared
-//! one is noted for each subscriber that is not among [`Shared::unaware`].
+//! Invariants:
 //!
-//! Lock order: the members of a lane first, then the state.
+//! - The messages of a lite topic are delivered in order, and no further ones are delivered while
+//!   any is in flight.
+//! - A lite topic has at most one pending pop. Pops of different lite topics may overlap.
+//! - A shared lite topic is marked as ready for every subscriber that is not in
+//!   [`Shared::unaware`].
+//!
+//! Lock order: the dispatcher's member table first, then the state.
 
 use std::collections::BTreeSet;
 use std::collections::HashMap;
@@ -40,19 +45,22 @@ use crate::state::Status;
 use crate::state::Topic;
 use raftmq_env::sync::Mutex;
 
-/// Time between two looks of a client at all that it subscribes to. What happens there wakes it.
+/// The interval between full scans of a client's subscriptions. Between scans, events on its lite
+/// topics wake the client.
 const LOOK_AT_ALL_INTERVAL: Duration = Duration::from_secs(10);
-/// The same while messages come back: when very many do, not all who may have them are woken.
+/// The interval between full scans while deliveries are expiring. If many expire at once, not every
+/// eligible subscriber is woken.
 const LOOK_FOR_RETURNED_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a lane knows of the lite topics of its parent topic.
+/// A dispatcher's state for the lite topics of its parent topic.
 #[derive(Default)]
 pub(super) struct LiteLane(Mutex<Members>);
 
 #[derive(Default)]
 struct Members {
     by_client: HashMap<String, Member>,
-    /// Lite topics with a checkout under way: whose it is, and who else came for them meanwhile.
+    /// The lite topics that have a pending pop, each with the client that submitted it and the
+    /// clients that have polled the lite topic since.
     busy: HashMap<u32, HashSet<String>>,
     shared: HashMap<u32, Shared>,
 }
@@ -61,14 +69,14 @@ struct Members {
 #[derive(Default)]
 struct Shared {
     subscriber_count: usize,
-    /// Subscribers that have looked at it since it was last noted for them.
+    /// The subscribers that have polled the lite topic since it was last marked as ready for them.
     unaware: BTreeSet<Arc<str>>,
-    /// For whom it was noted last.
+    /// The subscriber that was notified last.
     last: Option<Arc<str>>,
 }
 
 impl Shared {
-    /// The next subscriber for whom it is to be noted, so that none is favoured.
+    /// Removes and returns the next subscriber to notify, in round-robin order.
     fn next(&mut self) -> Option<Arc<str>> {
         let from = self.last.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
         let after = self.unaware.range::<Arc<str>, _>((from, Bound::Unbounded)).next();
@@ -79,23 +87,24 @@ impl Shared {
     }
 }
 
-/// A client that receives.
+/// A client that receives from lite topics.
 #[derive(Default)]
 struct Member {
-    /// Lite topics that may have something for it.
+    /// The lite topics that may have messages for this client.
     ready: BTreeSet<u32>,
-    /// Where to look first, so that none is favoured.
+    /// The queue id at which polling resumes. It rotates for fairness.
     first: u32,
-    /// When it last looked at all that it subscribes to.
+    /// The time of the last full scan of the client's subscriptions.
     looked_at_all: Option<Instant>,
-    /// Each receive holds a reference to it, and also a weak one while it waits for messages.
+    /// Wakes the client's receive requests. Each request holds a strong reference, and also a weak
+    /// one while it waits for messages.
     woken: Arc<Notify>,
     /// Lite topics for which this client is the only subscriber that was woken.
     woken_for: BTreeSet<u32>,
 }
 
 impl Member {
-    /// The next one to look at; it is no longer noted then.
+    /// Removes and returns the next ready lite topic, in round-robin order.
     fn next(&mut self) -> Option<u32> {
         let next = self.ready.range(self.first..).next().or_else(|| self.ready.first()).copied()?;
         self.ready.remove(&next);
@@ -105,7 +114,7 @@ impl Member {
 }
 
 impl LiteLane {
-    /// What wakes receives of this client.
+    /// Returns the notifier that wakes this client's receive requests.
     pub(super) fn woken(&self, client_id: &str) -> Arc<Notify> {
         let mut members = self.0.lock();
         if let Some(member) = members.by_client.get(client_id) {
@@ -114,7 +123,7 @@ impl LiteLane {
         members.by_client.entry(client_id.to_owned()).or_default().woken.clone()
     }
 
-    /// Something happened to a lite topic that lets one of its subscribers continue.
+    /// Wakes a subscriber of a lite topic that may have deliverable messages.
     pub(super) fn arrived(&self, state: &SharedState, ids: (u32, u32), queue_id: u32) {
         let mut members = self.0.lock();
         let subscriber_count = {
@@ -123,7 +132,8 @@ impl LiteLane {
             let subscriber_count = consumption.lite.subscriber_count(queue_id);
             let shared = members.shared.entry(queue_id).or_default();
             if shared.subscriber_count != subscriber_count {
-                // Nobody knows who of them has looked at it.
+                // The subscribers changed and it is unknown which have polled, so treat all as not
+                // notified.
                 shared.subscriber_count = subscriber_count;
                 shared.unaware = consumption.lite.subscribers(queue_id).cloned().collect();
             }
@@ -135,7 +145,8 @@ impl LiteLane {
         }
     }
 
-    /// The outcome of a checkout of these lite topics is known.
+    /// Releases these lite topics after their pop has completed, and wakes the clients that waited
+    /// for it.
     pub(super) fn decided(&self, queue_ids: &[u32]) {
         let Members { by_client, busy, .. } = &mut *self.0.lock();
         for queue_id in queue_ids {
@@ -148,7 +159,7 @@ impl LiteLane {
         }
     }
 
-    /// Forgets clients that subscribe to nothing and do not receive.
+    /// Removes clients that have neither subscriptions nor an active receive request.
     pub(super) fn forget_gone(&self, state: &SharedState, ids: (u32, u32)) {
         let receives = |member: &Member| Arc::strong_count(&member.woken) > 1;
         let idle = {
@@ -156,7 +167,7 @@ impl LiteLane {
             let idle = members.by_client.iter().filter(|(_, member)| !receives(member));
             Vec::from_iter(idle.map(|(client_id, _)| client_id.clone()))
         };
-        // Without the members: receives wait for them.
+        // Search without the member lock, which receive requests need.
         let gone = state.find_all(&idle, |state, client_id| {
             let consumption = state.consumptions.get(&ids);
             let subscribes = consumption.is_some_and(|it| it.lite.of_client(client_id).is_some());
@@ -164,7 +175,8 @@ impl LiteLane {
         });
         let by_client = &mut self.0.lock().by_client;
         for client_id in gone {
-            // One that came back meanwhile looks at all that it subscribes to.
+            // Removal is safe even if the client has subscribed again, because a new member starts
+            // with a full scan.
             if by_client.get(&client_id).is_some_and(|member| !receives(member)) {
                 by_client.remove(&client_id);
             }
@@ -173,7 +185,7 @@ impl LiteLane {
 }
 
 impl Lane {
-    /// Like [`Lane::choose`], for a topic of lite topics.
+    /// Selects messages from the client's lite topics and submits their pop, like [`Lane::choose`].
     pub(crate) fn choose_lite(
         &self,
         state: &SharedState,
@@ -196,7 +208,7 @@ impl Lane {
         if selection.queues.is_empty() {
             return Choice::Nothing;
         }
-        // Under the lock: what is busy is under way.
+        // Submit under the lock, so that a lite topic is busy exactly while its pop is pending.
         let pending = submit(selection, request, slot);
         let own = || HashSet::from([request.client_id.to_owned()]);
         let queue_ids = pending.reservation.queue_ids.iter();
@@ -204,14 +216,16 @@ impl Lane {
         Choice::Made(pending)
     }
 
-    /// Wakes another subscriber of each lite topic that this client was woken for and cannot take from now.
+    /// Wakes another subscriber of each lite topic that this client was woken for but cannot
+    /// receive from now.
     pub(crate) fn pass_on_lite(&self, client_id: &str) {
         self.lite.0.lock().pass_on(client_id);
     }
 }
 
 impl Members {
-    /// Notes a lite topic for one subscriber after the other, up to the first that waits for messages.
+    /// Marks a lite topic as ready for one subscriber after another, and stops at the first one
+    /// that is waiting for messages.
     fn wake_one(&mut self, queue_id: u32) {
         let Some(shared) = self.shared.get_mut(&queue_id) else { return };
         while let Some(client_id) = shared.next() {
@@ -225,14 +239,16 @@ impl Members {
         }
     }
 
-    /// Wakes another subscriber of each lite topic that only this client was woken for and has not looked at.
+    /// Wakes another subscriber of each lite topic that only this client was woken for and that it
+    /// has not polled.
     fn pass_on(&mut self, client_id: &str) {
         let Some(member) = self.by_client.get_mut(client_id) else { return };
         let left = &std::mem::take(&mut member.woken_for) & &member.ready;
         left.into_iter().for_each(|queue_id| self.wake_one(queue_id));
     }
 
-    /// What went to the same attempt before, whose answer got lost.
+    /// Selects the messages of an earlier request with the same attempt id, whose response was
+    /// lost.
     fn select_reread(
         &self,
         state: Receivable<'_>,
@@ -245,7 +261,7 @@ impl Members {
             let first = state.of_queue(queue_id, Progress::commit_offset);
             let in_order =
                 first.is_some_and(|it| it == offset || positions.contains(&(queue_id, it)));
-            // Without a delivery it is stale: a reset left it in the index.
+            // A position without a delivery is a stale entry that an offset reset left behind.
             if status == Status::None || !in_order || self.busy.contains_key(&queue_id) {
                 continue;
             }
@@ -256,7 +272,7 @@ impl Members {
         }
     }
 
-    /// Notes all that the client subscribes to, unless it looked at it lately.
+    /// Marks all of the client's lite topics as ready if a full scan is due.
     fn look_at_all(&mut self, state: &SharedState, request: &Request<'_>) {
         let member = self.by_client.entry(request.client_id.to_owned()).or_default();
         let age = member.looked_at_all.map_or(Duration::MAX, |at| at.elapsed());
@@ -277,7 +293,8 @@ impl Members {
             if !select_of(request.receivable(state), request, part, selection) {
                 unread.push(queue_id);
             }
-            // Clients that work off an answer one by one would let a failing message block others.
+            // Some clients process a response sequentially, so a failing message would block other
+            // lite topics in the same response.
             let is_one = !selection.queues.is_empty() || !unread.is_empty();
             let is_enough = selection.is_full(request) || unread.len() >= request.count;
             if is_enough || (request.one_lite_topic && is_one) {
@@ -285,14 +302,15 @@ impl Members {
             }
         }
         if let Some(member) = self.by_client.get_mut(request.client_id) {
-            // The next look begins with those that have to be read first.
+            // The next selection starts with the lite topics whose index entries must be read
+            // first.
             member.first = unread.first().copied().unwrap_or(member.first);
             member.ready.extend(unread);
             selection.more |= !member.ready.is_empty();
         }
     }
 
-    /// The next lite topic that has something for the client.
+    /// Returns the deliverable messages of the client's next ready lite topic.
     fn next(&mut self, state: &SharedState, request: &Request<'_>) -> Option<Part> {
         let Self { by_client, busy, shared } = self;
         let member = by_client.entry(request.client_id.to_owned()).or_default();
@@ -321,14 +339,16 @@ impl Members {
     }
 }
 
-/// Whether a client looks at all that it subscribes to when it last did so `age` ago.
+/// Returns whether a full scan of a client's subscriptions is due, given that the last one was
+/// `age` ago.
 fn looks_at_all(consumption: &Consumption, age: Duration, now_ms: u64) -> bool {
     let since_ms = now_ms.saturating_sub(LOOK_AT_ALL_INTERVAL.as_millis() as u64);
     let returned = || consumption.free(.., (since_ms, 0, 0)..(now_ms + 1, 0, 0)).next();
     age >= LOOK_AT_ALL_INTERVAL || (age >= LOOK_FOR_RETURNED_INTERVAL && returned().is_some())
 }
 
-/// What may go of one lite topic: what came back, from its first message on, or what is new.
+/// The deliverable messages of one lite topic: either expired deliveries, starting with the oldest,
+/// or new messages.
 struct Part {
     queue_id: u32,
     again: Vec<u64>,
@@ -355,7 +375,8 @@ impl Part {
     }
 }
 
-/// Adds what may go of one lite topic. Returns `false` when its index entries have to be read first.
+/// Selects the deliverable messages of one lite topic. Returns `false` if its index entries must be
+/// read first.
 fn select_of(
     state: Receivable<'_>,
     request: &Request<'_>,
@@ -364,7 +385,7 @@ fn select_of(
 ) -> bool {
     let Part { queue_id, again, new } = part;
     let candidates = state.candidates(again.iter().map(|offset| (queue_id, *offset)));
-    // All of them are read at once.
+    // Look up every entry before returning, so that all misses are read in one batch.
     let entries =
         Vec::from_iter(candidates.map(|it| request.known.entry(&mut selection.unread, &it)));
     if entries.iter().any(Option::is_none) {
@@ -452,7 +473,7 @@ mod tests {
         let may_go = |abandoned| {
             let record = wire::InflightRecord {
                 attempt: 1,
-                // Long ago, as after a restart.
+                // The invisible time expired long ago, as after a restart.
                 visible_at_ms: 1,
                 renew_client_id: "owner".to_owned(),
                 abandoned,
@@ -475,7 +496,8 @@ mod tests {
         all.insert_delivery(ids, 0, 0, record.into());
         let consumption = all.get(&ids).unwrap();
         let looks = |age_s, now_ms| looks_at_all(consumption, Duration::from_secs(age_s), now_ms);
-        // Before the message comes back, then, and when a look has followed in any case.
+        // Check before the delivery expires, when it expires, and after a regular full scan must
+        // have covered it.
         assert_eq!([49_999, 50_000, 60_001].map(|now_ms| looks(1, now_ms)), [false, true, false]);
         assert!(!looks(0, 50_000) && looks(10, 49_999));
     }
@@ -499,7 +521,7 @@ mod tests {
         assert_eq!(woken(), [false, true, false]);
         drop(waiting);
         lane.arrived(&state, ids, 9);
-        assert_eq!(woken(), [false, false, true], "the others know already");
+        assert_eq!(woken(), [false, false, true], "the other subscribers were already notified");
     }
 
     #[test]

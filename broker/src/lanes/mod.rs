@@ -1,6 +1,20 @@
-//! Which messages a receive gets: the leader chooses them in the lane of the consumer group and topic.
+//! Message dispatch: decides which messages each receive request gets.
 //!
-//! Not here: waiting for messages, reading and delivering them (`consume`).
+//! The leader keeps one dispatcher ([`Lane`]) per consumer group and topic, and discards them when
+//! a later term begins. A dispatcher selects messages for a receive request, reserves them, and
+//! proposes a pop command. Only the messages that the applied command grants are delivered.
+//!
+//! - [`Lanes`] holds all dispatchers and the budgets that they share.
+//! - [`Request`] describes a selection, and [`Choice`] is its outcome.
+//! - [`Filter`] is a consumer's tag or SQL92 filter.
+//! - [`Known`] and [`Judged`] cache index entries and filter results for one receive request.
+//!
+//! Selection is synchronous and runs under the dispatcher's lock, so it never reads from disk or
+//! evaluates a SQL92 condition. If it needs either, it returns the missing work to the caller,
+//! which runs it on a blocking thread and selects again. A selection may be based on stale state,
+//! because the state machine validates every pop.
+//!
+//! The `consume` module implements long polling, reads the message bodies and delivers them.
 
 mod filter;
 mod judge;

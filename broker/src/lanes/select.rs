@@ -1,13 +1,17 @@
-//! Selecting messages for one receive, among those that came back, were held back, or are new.
+//! The algorithm that selects messages for one receive request.
 //!
-//! A message that the receiving member may not get yet is held back: an earlier message of its message
-//! group is not consumed (FIFO groups), or only the filter of another member matches it.
+//! Expired deliveries (whose invisible time has run out) come first, then deferred messages, then
+//! new messages. A message is *deferred* when the cursor passes it but the requesting member may
+//! not have it yet: an earlier message of its message group is not yet consumed (FIFO groups), or
+//! only another member's filter matches it.
 //!
-//! It works on copies, without the lock of the state, which may change meanwhile: `apply` checks every choice again.
-//! Nothing is read here: what is not in memory is noted, and selected the next time. Reservations stay as they are until a
-//! selection is used ([`Reservations::keep`]).
+//! Selection works on copies and does not hold the state lock, so the state may change
+//! concurrently; the state machine validates every pop. Selection does no I/O: it records the index
+//! entries that are not in memory, and the caller reads them and selects again. Reservations change
+//! only when a selection is used ([`Reservations::keep`]).
 //!
-//! Not here: lite topics, which are selected in `lite`; waiting, and what is under way (`lane`).
+//! Lite topics have a separate algorithm in `lite`. The dispatcher manages waiting requests and
+//! pending pops.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -34,23 +38,27 @@ use crate::state::Receivable;
 use crate::state::SharedState;
 use crate::state::Status;
 
-/// Index entries looked at in one choice. A filter that matches little gives way after this many.
+/// The maximum number of index entries that one selection scans, so that a rarely matching filter
+/// yields to other requests.
 pub(super) const SCANNED_MAX: usize = 2048;
-/// Messages of one queue that may be with consumers of one group that have the same filter.
+/// The maximum number of in-flight messages per queue, consumer group and filter.
 pub(crate) const INFLIGHT_MAX: usize = 20_000;
-/// The same for all filters, with messages whose time ran out and that nobody came for yet. Each costs about 300 bytes in
-/// memory on every node.
+/// The maximum number of in-flight messages per queue and consumer group across all filters,
+/// including expired deliveries that await redelivery. Each takes about 300 bytes of memory on
+/// every node.
 const HANDED_OUT_MAX: usize = 100_000;
-/// Messages of one queue that may be held back for one consumer group; of each message group only the first one counts.
-/// Each costs about 100 bytes in memory on every node.
+/// The maximum number of deferred messages per queue and consumer group. Only the first message of
+/// each message group counts. Each takes about 100 bytes of memory on every node.
 const HELD_BACK_MAX: usize = 500_000;
-/// Bytes of messages after which an answer takes no more. Clients buffer a whole answer, and some
-/// take little more than 4 MiB.
+/// The size in bytes at which no more messages are added to a response. Clients buffer the whole
+/// response, and some accept little more than 4 MiB.
 const ANSWER_BYTES_MAX: u64 = 2 << 20;
-/// Deliveries that came back looked at in one choice.
+/// The maximum number of expired deliveries that one selection scans.
 const DUE_SCANNED_MAX: usize = 512;
-/// Pause between two passes over all of them, in which one choice follows the other at once. Most may be for other filters,
-/// or wait for an earlier message of their message group. The pause grows with the number of choices in the pass.
+/// The minimum pause between two passes over all expired deliveries. Within a pass, selections
+/// follow each other immediately. The pause avoids a busy loop when most deliveries belong to other
+/// filters or wait for an earlier message of their message group. It grows with the number of
+/// selections in the pass.
 const DUE_PAUSE_MIN_MS: u64 = 1_000;
 const DUE_PAUSE_MAX_MS: u64 = 5_000;
 const DUE_PAUSE_PER_CHOICE_MS: u64 = 10;
@@ -58,44 +66,45 @@ const DUE_PAUSE_PER_CHOICE_MS: u64 = 10;
 /// Index entries by queue id and offset.
 pub(crate) type IndexEntries = HashMap<(u32, u64), IndexEntry>;
 
-/// What a receive asks for.
+/// The parameters of one selection.
 pub(crate) struct Request<'a> {
+    /// The group id and the topic id.
     pub(crate) ids: (u32, u32),
     pub(crate) filter: &'a Filter,
-    /// As the group writes it down.
+    /// The hash of `filter`, as stored with the group's deliveries.
     pub(crate) filter_hash: u64,
     pub(crate) count: usize,
     pub(crate) now_ms: u64,
     pub(crate) visible_at_ms: u64,
     pub(crate) client_id: &'a str,
-    /// The broker keeps the messages invisible while the client lives.
+    /// Whether the broker keeps the messages invisible while the client is alive.
     pub(crate) renew: bool,
     pub(crate) max_attempts: u32,
-    /// Messages of one message group go out one after the other.
+    /// Whether the messages of a message group must be delivered in order.
     pub(crate) fifo: bool,
-    /// 0 without an attempt id.
+    /// The hash of the attempt id, or 0 if the request has none.
     pub(crate) attempt_hash: u64,
-    /// Queues with a higher number go first.
+    /// Whether queues with a higher id are served first.
     pub(crate) by_priority: bool,
-    /// An answer has messages of one lite topic.
+    /// Whether the response may contain messages of only one lite topic.
     pub(crate) one_lite_topic: bool,
-    /// An answer has one message of each message group.
+    /// Whether the response may contain only one message per message group.
     pub(crate) one_per_message_group: bool,
-    /// What filters that look at properties say.
+    /// The results of the SQL92 filters that were evaluated for this request.
     pub(crate) judged: &'a Judged,
-    /// What was read for it.
+    /// The index entries that were read for this request.
     pub(crate) known: &'a Known,
 }
 
 impl Request<'_> {
-    /// What it may receive.
+    /// Returns a view of the messages that this request may receive.
     pub(super) fn receivable<'a>(&self, state: &'a SharedState) -> Receivable<'a> {
         let Self { ids, now_ms, max_attempts, count, fifo, .. } = *self;
         Receivable { state, ids, now_ms, max_attempts, count, fifo }
     }
 }
 
-/// What a choice looks at.
+/// The read-only inputs of one selection.
 pub(super) struct View<'a> {
     pub(super) state: Receivable<'a>,
     pub(super) cursors: &'a Cursors,
@@ -103,58 +112,65 @@ pub(super) struct View<'a> {
     pub(super) others: &'a [Filter],
 }
 
-/// What has been chosen in a queue and not yet decided.
+/// The reservation state of one queue.
 #[derive(Clone, Default)]
 pub(super) struct Reserved {
-    /// Next offset to choose.
+    /// The next offset to select.
     next: u64,
-    /// Checkouts under way.
+    /// The number of pending pops.
     under_way: usize,
-    /// Those of them that move the cursor.
+    /// The number of pending pops that advance the cursor.
     moving: usize,
-    /// An outcome did not match: begin again when none of these is under way.
+    /// Whether the next offset is invalid after a mismatched pop or a reset. Selection restarts at
+    /// the replicated cursor once no pending pop advances it.
     stale: bool,
 }
 
-/// What one checkout has reserved until its outcome is known.
+/// The resources that one pop reserves until its outcome is known.
 pub(super) struct Reservation {
     pub(super) queue_ids: Vec<u32>,
-    /// Those of them in which it moves the cursor.
+    /// The queues in which the pop advances the cursor, a subset of `queue_ids`.
     pub(super) moved_ids: Vec<u32>,
-    /// See [`Reservations::again`].
+    /// The (queue id, offset) of each expired or deferred message in the pop.
     pub(super) again: Vec<(u32, u64)>,
-    /// Of its attempt id, 0 without one.
+    /// The hash of the request's attempt id, or 0 if it has none.
     pub(super) attempt_hash: u64,
 }
 
-/// What has been chosen and not yet decided.
+/// The reservations of a dispatcher's pending pops, and the positions at which its scans resume.
 #[derive(Default)]
 pub(super) struct Reservations {
-    /// By queue id.
+    /// The state of each queue, indexed by queue id.
     pub(super) queues: Vec<Reserved>,
-    /// Index entries of new messages that were read ahead, by queue id, with the room that they take.
+    /// Read-ahead index entries of new messages by queue id, with their share of the read-ahead
+    /// budget.
     pub(super) ahead: BTreeMap<u32, (NewEntries, OwnedSemaphorePermit)>,
-    /// Messages chosen for redelivery: (queue id, offset).
+    /// The (queue id, offset) of each expired or deferred message in a pending pop.
     pub(super) again: HashSet<(u32, u64)>,
-    /// Hashes of the attempt ids of checkouts under way.
+    /// The attempt id hashes of pending pops.
     pub(super) attempts: Vec<u64>,
-    /// Which queue to look at first, so that none is favoured.
+    /// The queue to scan first. It rotates for fairness.
     pub(super) first_queue: usize,
-    /// Up to which turn each filter wants nothing of what was held back, as of this change of the subscriptions.
+    /// For each filter, the sequence number in the list of ready deferred messages at which its
+    /// scan resumes. The filter matches no earlier entry.
     pub(super) ready_from: Vec<(Filter, u64)>,
+    /// The log index of the subscription change for which `ready_from` is valid.
     pub(super) ready_as_of: u64,
-    /// Choices since the last pass over what came back has ended.
+    /// The number of selections since the last pass over the expired deliveries ended.
     pass_choices: u64,
-    /// Where to look first among what came back, so that nothing is favoured.
+    /// The (expiry time, queue id, offset) at which the scan of expired deliveries resumes. It
+    /// rotates for fairness.
     pub(super) first_due: (u64, u32, u64),
-    /// When the next pass over all of it may begin.
+    /// The earliest start of the next pass over the expired deliveries, as Unix time in
+    /// milliseconds.
     next_pass_ms: u64,
-    /// The reset of the cursors that `queues` know of.
+    /// The log index of the last offset reset that `queues` reflects.
     pub(super) reset_at: u64,
 }
 
 impl View<'_> {
-    /// `None`: the message has to be judged first, and is noted for that.
+    /// Returns whose filter matches the message. Returns `None` if a SQL92 filter must be evaluated
+    /// first, and queues the message for evaluation if the batch is not full.
     fn wanted(
         &self,
         selection: &mut Selection,
@@ -165,7 +181,7 @@ impl View<'_> {
         let by_tag = Wanted::by(own, others, |filter| {
             !filter.needs_properties() && filter.may_match(entry.tag_hash)
         });
-        // What another member asks of properties changes nothing where tags say enough.
+        // Other members' SQL92 filters need no evaluation if the tag hash already decides.
         let is_known = match by_tag {
             Wanted::Here => true,
             Wanted::Elsewhere => !own.needs_properties(),
@@ -185,8 +201,9 @@ impl View<'_> {
         known.copied()
     }
 
-    /// Whether everything before it in its message group is consumed or selected. The previous one was selected only if it
-    /// was its turn.
+    /// Returns whether all earlier messages of the candidate's message group are consumed or
+    /// selected. Checking the previous message is enough, because it was selected only if it passed
+    /// this check.
     fn is_its_turn(&self, selection: &Selection, candidate: &Candidate) -> bool {
         let together = !self.request.one_per_message_group;
         let is_selected = |offset| selection.entries.contains_key(&(candidate.queue_id, offset));
@@ -195,25 +212,27 @@ impl View<'_> {
     }
 }
 
-/// How many messages of a queue are with a group, and held back for it.
+/// The numbers of in-flight and deferred messages of one consumer group in one queue.
 #[derive(Default)]
 struct Room {
     handed_out: usize,
     held_back: usize,
-    /// Of those handed out, how many went to consumers with the same filter.
+    /// The number of in-flight messages that were delivered with the request's filter.
     own: usize,
-    /// Of these, how many came back and wait for somebody who wants them; counted as far as it matters.
+    /// The number of expired deliveries with the request's filter, counted only until the limit
+    /// check is decided.
     came_back: usize,
 }
 
 impl Room {
-    /// With what is reserved up to `next` (exclusive).
+    /// Computes the counts, treating reserved offsets below `next` as in flight.
     fn of(progress: &Progress, next: u64, now_ms: u64, filter_hash: u64) -> Self {
         let reserved = next.saturating_sub(progress.next_offset) as usize;
         let handed_out = progress.inflight.len() - progress.held_back_count + reserved;
         let out_until = progress.out_until.get(&filter_hash);
         let own = out_until.map_or(0, BTreeSet::len) + reserved;
-        // Count only as many as matter: there are many, and receives keep coming up empty while there is no room.
+        // Stop counting early: there may be many expired deliveries, and every poll repeats this
+        // while the limit is reached.
         let enough = (own + 1).saturating_sub(INFLIGHT_MAX);
         let past = out_until.into_iter().flat_map(|positions| positions.range(..(now_ms + 1, 0)));
         let came_back = past.take(enough).count();
@@ -227,47 +246,52 @@ impl Room {
     }
 }
 
-/// What one choice has gathered.
+/// The result of one selection.
 #[derive(Default)]
 pub(super) struct Selection {
     pub(super) queues: HashMap<u32, wire::QueueCheckout>,
     pub(super) entries: IndexEntries,
-    /// Message groups of which something was passed over: (queue id, hash).
+    /// The (queue id, hash) of each message group from which no further new message may be
+    /// selected.
     blocked: HashSet<(u32, u64)>,
     bytes: u64,
     pub(super) more: bool,
-    /// Of what came back or was held back not all was looked at, and the next look gets further.
+    /// Whether the scan of expired or deferred messages stopped early and the next selection will
+    /// get further.
     pub(super) unseen: bool,
     pub(super) unjudged: Vec<((u32, u64), IndexEntry)>,
     unjudged_bytes: u64,
     pub(super) unread: Vec<Unread>,
-    /// See [`Reservations::first_due`], and [`Reservations::ready_from`] for the own filter.
+    /// The new value for [`Reservations::first_due`].
     first_due: Option<(u64, u32, u64)>,
+    /// The new value of the request's filter in [`Reservations::ready_from`].
     ready_from: Option<u64>,
 }
 
 impl Selection {
-    /// Whether another message would be more than was asked for, or than an answer should hold.
+    /// Returns whether the selection has reached the requested count or the response size limit.
     pub(super) fn is_full(&self, request: &Request<'_>) -> bool {
         self.entries.len() >= request.count || self.bytes >= ANSWER_BYTES_MAX
     }
 
-    /// Whether no more messages should be noted for judging. Each is read for that: at first no more than were asked for,
-    /// and then each time as many as before.
+    /// Returns whether the batch of messages to evaluate is full. Each must be read, so the first
+    /// batch holds only the requested count, and each later batch doubles the total.
     fn is_full_of_unjudged(&self, request: &Request<'_>) -> bool {
         let count = request.judged.wanted.len().max(request.count).min(JUDGED_MAX);
         self.unjudged.len() >= count || self.unjudged_bytes >= JUDGED_BYTES_MAX
     }
 
-    /// Whether to look no further: no more is to be noted for reading than was asked for, and then as much as before.
+    /// Returns whether scanning should stop because the selection, the evaluation batch or the list
+    /// of cache misses is full. That list starts at the requested count and grows with the number
+    /// of entries already read.
     fn is_enough(&self, request: &Request<'_>) -> bool {
         self.is_full(request)
             || self.is_full_of_unjudged(request)
             || self.unread.len() > request.count.max(request.known.count())
     }
 
-    /// Whether something has to be read first. It comes before what was selected after it: newer messages, which are in
-    /// memory, would otherwise hold it up for as long as there are enough of them.
+    /// Returns whether index entries must be read before the selection can be used. Otherwise a
+    /// steady supply of newer messages, which are in memory, would starve the older ones.
     pub(super) fn lacks_unread(&self) -> bool {
         !self.unread.is_empty()
     }
@@ -295,8 +319,9 @@ impl Selection {
 }
 
 impl Reservations {
-    /// Begins at the replicated cursor of each queue, unless something is under way that moves it: only then are
-    /// reservations ahead of it. What comes back may be under way all the time.
+    /// Moves the next offset of each queue to its replicated cursor, unless a pending pop advances
+    /// that cursor. Only such pops put the reservations ahead of the cursor. Redeliveries are
+    /// ignored, because some may be pending at all times.
     pub(super) fn settle(&mut self, cursors: &Cursors) {
         let is_reset = std::mem::replace(&mut self.reset_at, cursors.reset_at) != cursors.reset_at;
         self.queues.resize(cursors.queues.len(), Reserved::default());
@@ -307,23 +332,25 @@ impl Reservations {
             }
         }
         if self.ready_as_of != cursors.subscriptions_at {
-            // What others wanted may be wanted by nobody now.
+            // A message that was skipped for another filter may now match no filter.
             self.ready_as_of = cursors.subscriptions_at;
             self.ready_from.clear();
         }
     }
 
-    /// Whether nothing may be chosen in a queue: in a FIFO group what is under way may block whatever is chosen now. The
-    /// same applies to a queue that was added since the choice began.
+    /// Returns whether selection must skip the queue. In a FIFO group, a pending pop may block any
+    /// message that is selected now. A queue that was added after the selection began is skipped
+    /// too.
     fn is_busy(&self, request: &Request<'_>, queue_id: u32) -> bool {
         self.queues.get(queue_id as usize).is_none_or(|it| request.fifo && it.under_way > 0)
     }
 
-    /// Selects messages for one receive.
+    /// Selects messages for one receive request.
     pub(super) fn select(&self, view: &View<'_>) -> Selection {
         let (mut selection, request) = (Selection::default(), view.request);
         let before = view.state.of_attempt(request.attempt_hash);
-        // The same attempt asked before, and what it got is not known yet, or not all of it may be chosen.
+        // The request is a retry. Select nothing while the earlier pop with this attempt id is
+        // pending, or while one of its queues is busy.
         if self.attempts.contains(&request.attempt_hash)
             || before.iter().any(|(queue_id, _)| self.is_busy(request, *queue_id))
         {
@@ -338,7 +365,7 @@ impl Reservations {
         selection
     }
 
-    /// Makes the next selection resume after this one.
+    /// Advances the scan positions, so that the next selection resumes where `selection` stopped.
     pub(super) fn keep(&mut self, selection: &Selection, request: &Request<'_>) {
         let queues = selection.queues.values();
         for queue in queues.filter(|queue| queue.next_offset > queue.from_offset) {
@@ -362,7 +389,7 @@ impl Reservations {
         }
     }
 
-    /// A checkout is under way.
+    /// Records the reservation of a submitted pop.
     pub(super) fn begin(&mut self, checkout: &Reservation) {
         self.again.extend(&checkout.again);
         if checkout.attempt_hash != 0 {
@@ -376,12 +403,13 @@ impl Reservations {
         }
     }
 
-    /// Its outcome is known, and may not match what was chosen.
+    /// Releases the reservation of a completed pop. `matched` is whether the outcome equals the
+    /// selection.
     pub(super) fn end(&mut self, checkout: &Reservation, matched: bool) {
         for position in &checkout.again {
             self.again.remove(position);
         }
-        // An attempt has one checkout under way.
+        // An attempt id has at most one pending pop.
         self.attempts.retain(|hash| *hash != checkout.attempt_hash);
         for queue_id in &checkout.queue_ids {
             self.queues[*queue_id as usize].under_way -= 1;
@@ -393,12 +421,12 @@ impl Reservations {
         }
     }
 
-    /// The turn before which the filter wants nothing of what was held back.
+    /// Returns the sequence number at which this filter's scan of ready deferred messages resumes.
     fn ready_from(&self, filter: &Filter) -> u64 {
         self.ready_from.iter().find(|(known, _)| known == filter).map_or(0, |(_, turn)| *turn)
     }
 
-    /// The queues of a topic that has `count` of them, in the order in which they are looked at.
+    /// Returns the ids of `count` queues in scan order.
     fn queues(&self, count: usize, request: &Request<'_>) -> impl Iterator<Item = usize> + use<> {
         let (first, by_priority) = (self.first_queue, request.by_priority);
         (0..count).map(move |step| match by_priority {
@@ -407,8 +435,8 @@ impl Reservations {
         })
     }
 
-    /// Selects messages that were handed out and came back. Those that went out with the same filter come first: there may be
-    /// very many that only consumers with other filters want.
+    /// Selects expired deliveries. Deliveries made with the request's filter are scanned first,
+    /// because there may be many that match only other filters.
     fn select_again(&self, view: &View<'_>, selection: &mut Selection) {
         let View { state, request, .. } = *view;
         let mut own = HashSet::new();
@@ -440,7 +468,7 @@ impl Reservations {
         }
     }
 
-    /// Selects a message whose time ran out, if it may go.
+    /// Selects one expired delivery if it is eligible.
     fn select_due(&self, view: &View<'_>, candidate: &Candidate, selection: &mut Selection) {
         let Candidate { queue_id, offset, message_group_hash, .. } = *candidate;
         if !self.may_go_again(view.request, candidate)
@@ -453,7 +481,7 @@ impl Reservations {
             return;
         };
         let Some(entry) = entry else {
-            // In a compacted topic it was replaced.
+            // Compaction replaced the message.
             selection.queue(queue_id).dropped.push(offset);
             return;
         };
@@ -462,13 +490,13 @@ impl Reservations {
                 selection.add_again(queue_id, offset, entry);
                 self.select_followers(view, queue_id, offset, message_group_hash, selection);
             }
-            // It went to a member with a filter that is gone.
+            // The message was delivered with a filter that no longer exists.
             Some(Wanted::Nowhere) => selection.queue(queue_id).dropped.push(offset),
             Some(Wanted::Elsewhere) | None => (),
         }
     }
 
-    /// Whether a message that was handed out before may be handed out now.
+    /// Returns whether a previously delivered message may be redelivered now.
     fn may_go_again(&self, request: &Request<'_>, candidate: &Candidate) -> bool {
         candidate.status == Status::CameBack && !self.is_reserved(request, candidate)
     }
@@ -477,7 +505,7 @@ impl Reservations {
         self.again.contains(&candidate.position()) || self.is_busy(request, candidate.queue_id)
     }
 
-    /// What comes after a picked message in its message group, as far as it may go now.
+    /// Selects the eligible messages that follow a selected message in its message group.
     fn select_followers(
         &self,
         view: &View<'_>,
@@ -499,7 +527,8 @@ impl Reservations {
             false => Some(&[][..]),
         };
         if behind.is_none_or(|behind| !behind.is_empty()) {
-            // Some may have to stay behind: nothing new of this message group may overtake them.
+            // Some deferred messages may remain, and new messages of this message group must not
+            // overtake them.
             selection.blocked.insert((queue_id, message_group_hash));
         }
         let followers = followers.iter().chain(behind.into_iter().flatten()).take(request.count);
@@ -512,7 +541,7 @@ impl Reservations {
             let entry = request.known.entry(&mut selection.unread, &candidate);
             is_known &= entry.is_some();
             if !is_known {
-                // The others are read with it.
+                // Keep recording cache misses, so that all entries are read in one batch.
                 continue;
             }
             let Some(entry) = entry.flatten() else { break };
@@ -523,8 +552,8 @@ impl Reservations {
         }
     }
 
-    /// What was held back and may go now, in the order in which it became ready. What only others want is passed over
-    /// once, since there may be very much of it.
+    /// Selects deferred messages in the order in which they became ready. Messages that match only
+    /// other filters are scanned just once, because there may be many.
     fn select_ready(&self, view: &View<'_>, selection: &mut Selection) {
         let from = self.ready_from(view.request.filter);
         let (mut next, mut only_others) = (from, true);
@@ -538,14 +567,15 @@ impl Reservations {
                 break;
             }
             if candidate.status == Status::None {
-                // It is stale: a reset left it in the index, perhaps with very many others.
+                // An offset reset left this stale entry in the ready list, possibly with many
+                // others.
                 if only_others {
                     next = turn + 1;
                 }
                 continue;
             }
             let reserved = self.is_reserved(view.request, &candidate);
-            // With one filter whoever reserved it wants it.
+            // With a single filter, the request that reserved the message will take it.
             let entry = match reserved && view.others.is_empty() {
                 true => None,
                 false => view.request.known.entry(&mut selection.unread, &candidate),
@@ -556,7 +586,7 @@ impl Reservations {
             };
             let Some(entry) = entry else {
                 if !reserved {
-                    // In a compacted topic it was replaced.
+                    // Compaction replaced the message.
                     selection.queue(queue_id).dropped.push(offset);
                 }
                 only_others = false;
@@ -576,7 +606,7 @@ impl Reservations {
                     selection.add_again(queue_id, offset, entry);
                     self.select_followers(view, queue_id, offset, message_group_hash, selection);
                 }
-                // It was held back for a filter that is gone.
+                // The message was deferred for a filter that no longer exists.
                 Some(Wanted::Nowhere) if !reserved => {
                     selection.queue(queue_id).dropped.push(offset);
                 }
@@ -620,13 +650,15 @@ impl Reservations {
             metrics::counter!("raftmq_inflight_limit_reached_total").increment(1);
             return;
         }
-        // Messages that follow are only noted: they cannot be chosen before this one is judged.
+        // Set at the first message that awaits filter evaluation. Later messages cannot be selected
+        // before it, so they are only queued for evaluation.
         let mut is_waiting = false;
         let mut part =
             wire::QueueCheckout { queue_id: id, from_offset: from, ..Default::default() };
-        // Without one, all up to the end were taken out.
+        // Advance to the end unless the loop stops early. Offsets without a candidate were removed
+        // from the queue.
         part.next_offset = max;
-        // In other queues messages may have been replaced or taken out since.
+        // Read-ahead entries may be stale in a queue whose messages can be replaced or removed.
         let ahead = self.ahead.get(&id).filter(|_| queue.is_whole);
         let read = request.known.read_entries(id, from, ahead.map(|(ahead, _)| ahead));
         for candidate in new_candidates(view.state, id, from..max, read) {
@@ -689,7 +721,7 @@ impl Reservations {
             }
         }
         selection.more |= part.next_offset < max;
-        // Somebody else may want what was held back.
+        // Another member's filter may match the deferred messages.
         selection.more |= !part.held.is_empty() && !view.others.is_empty();
         if part.next_offset > from {
             let queue = selection.queue(id);
@@ -702,12 +734,12 @@ impl Reservations {
     }
 }
 
-/// What went to the same attempt before, whose answer got lost.
+/// Selects the messages of an earlier request with the same attempt id, whose response was lost.
 fn select_reread(view: &View<'_>, positions: Vec<(u32, u64)>, selection: &mut Selection) {
     for candidate in
         view.state.candidates(positions).filter(|candidate| candidate.status != Status::None)
     {
-        // All of them are read at once, also those whose turn has not come.
+        // Look up every entry, even for blocked messages, so that all misses are read in one batch.
         let entry = view.request.known.entry(&mut selection.unread, &candidate);
         if let Some(entry) = entry.flatten().filter(|_| view.is_its_turn(selection, &candidate)) {
             selection.add_reread(candidate.queue_id, candidate.offset, entry);
@@ -742,10 +774,10 @@ mod tests {
         reservations.settle(&cursors);
         assert_eq!((reservations.queues[0].next, reservations.queues[0].stale), (5, false));
         reservations.end(&again, false);
-        assert!(!reservations.queues[0].stale, "it moved no cursor");
+        assert!(!reservations.queues[0].stale, "a redelivery does not advance the cursor");
     }
 
-    /// Hands out as many messages of queue 0 as may be with consumers that have this filter.
+    /// Adds `INFLIGHT_MAX` in-flight deliveries with this filter to queue 0.
     fn hand_out(all: &mut Consumptions, from: u64, visible_at_ms: u64, filter_hash: u64) {
         let attempt = 1;
         let record =

@@ -1,16 +1,16 @@
-//! The time in log entries: near the wall clock, but never jumping with it.
+//! The clock for log entry timestamps. It tracks the wall clock, but never jumps with it.
 //!
-//! Invisible times and waits are measured with it. An operator or a time service may set the wall
-//! clock by an hour at any moment; messages in flight must not all come back at once then, nor stay
-//! away. So the time advances with the time since boot, which nobody sets and which counts while the
-//! machine is suspended. It follows the wall clock by at most half a percent: 10 s are at least 9.95, and
-//! a minute is caught up with in 200. A process that starts takes the wall clock's time, which is how an
-//! operator cures a clock that was wrong by much. If that is far ahead of the other nodes' clocks, the
-//! process uses their time instead (`ahead_ms`).
+//! Invisible times and delays are measured with this clock. An admin or a time service may step the
+//! wall clock by an hour at any moment, which must neither expire all in-flight messages at once
+//! nor keep them invisible. The clock therefore advances with the time since boot, which cannot be
+//! set and includes suspension. It slews towards the wall clock by at most 0.5%: a 10 s delay lasts
+//! at least 9.95 s, and a one-minute offset takes 200 minutes to correct.
 //!
-//! A new leader continues from the time in its log, so that time never goes back across leaders either.
+//! A process starts at the wall clock's time, so a restart corrects a large error. If that time is
+//! far ahead of the other nodes' clocks, the process uses their time instead (see `ahead_ms`).
 //!
-//! Not here: the clocks of followers, which decide nothing.
+//! A new leader continues from the last timestamp in its log, so time never goes backwards across
+//! leader changes. The clocks of followers do not affect the state.
 
 use std::time::Duration;
 use std::time::UNIX_EPOCH;
@@ -19,18 +19,19 @@ use raftmq_env::PerNode;
 use raftmq_env::sync::Mutex;
 use raftmq_env::time;
 
-/// How much of the passed time the wall clock may be followed by.
+/// Limits the slew towards the wall clock to this fraction (1/n) of the elapsed time.
 const SLEW_DIVISOR: i64 = 200;
 
 static CLOCK: PerNode<Mutex<Option<Clock>>> = PerNode::new(Mutex::new(None));
 
-/// Milliseconds since 1970. Only leaders decide by it.
+/// Returns the current Unix time in milliseconds. Only leaders base decisions on it.
 pub fn now_ms() -> u64 {
     not_before(0)
 }
 
-/// The same, but the clock continues from `earliest_ms` if it is behind it: from the time in the log
-/// that a new leader takes over. Pausing until the wall clock gets there would stop waits.
+/// Returns the current Unix time in milliseconds, after advancing the clock to at least
+/// `earliest_ms`, such as the last timestamp in a new leader's log. Holding the time still until
+/// the wall clock catches up would stall all timers.
 pub fn not_before(earliest_ms: u64) -> u64 {
     let (since_boot, wall_us) = (time::since_boot(), wall_us());
     let ahead_us = raftmq_raft_store::ahead_ms().saturating_mul(1000) as i64;
@@ -46,9 +47,10 @@ pub fn not_before(earliest_ms: u64) -> u64 {
 }
 
 struct Clock {
-    /// Since boot.
+    /// The time since boot at the last update.
     read_at: Duration,
     time_us: i64,
+    /// The startup skew that has been subtracted from `time_us`.
     taken_off_us: i64,
 }
 
@@ -57,13 +59,14 @@ impl Clock {
         Self { read_at, time_us, taken_off_us: 0 }
     }
 
-    /// Corrects what was wrong at the start, once it is known.
+    /// Subtracts the amount by which the wall clock was ahead at startup. Idempotent.
     fn take_off(&mut self, ahead_us: i64) {
         self.time_us -= ahead_us - self.taken_off_us;
         self.taken_off_us = ahead_us;
     }
 
-    /// A thread that had to wait for the lock comes with an older time than the last one. That time has been counted.
+    /// Advances the clock to `since_boot`. A thread that waited for the lock may pass an older
+    /// value than the last one; that time has already been counted.
     fn advance_to(&mut self, since_boot: Duration, wall_us: i64) {
         self.advance(since_boot.saturating_sub(self.read_at).as_micros() as i64, wall_us);
         self.read_at = self.read_at.max(since_boot);
@@ -73,7 +76,8 @@ impl Clock {
         let slew_max_us = passed_us / SLEW_DIVISOR;
         let expected_us = self.time_us + passed_us;
         let ahead_us = wall_us - expected_us;
-        // The wall clock is still as far ahead as at the start, unless somebody has set it right since.
+        // The wall clock still has its startup skew, unless it has been fixed since. Assume
+        // whichever case is closer.
         let corrected_us = ahead_us - self.taken_off_us;
         let ahead_us = if corrected_us.abs() < ahead_us.abs() { corrected_us } else { ahead_us };
         self.time_us = expected_us + ahead_us.clamp(-slew_max_us, slew_max_us);
@@ -130,14 +134,14 @@ mod tests {
         assert_eq!(clock.time_us, HOUR_US / 2);
     }
 
-    /// Otherwise delayed messages would come some minutes earlier each day.
+    /// Otherwise delayed messages would be delivered several minutes earlier each day.
     #[test]
     fn what_was_taken_off_does_not_come_back() {
         let (mut clock, ahead_us) = (clock(), HOUR_US / 2);
         clock.take_off(ahead_us);
         clock.advance(HOUR_US, 2 * HOUR_US);
         assert_eq!(clock.time_us, 2 * HOUR_US - ahead_us);
-        // The wall clock was set right.
+        // The wall clock has been fixed.
         clock.advance(HOUR_US, 3 * HOUR_US - ahead_us);
         assert_eq!(clock.time_us, 3 * HOUR_US - ahead_us);
     }

@@ -1,12 +1,11 @@
-//! What the commands of the log did to one message.
+//! Reconstructs the delivery history of one message by replaying commands.
 //!
-//! Commands say what the leader decided and clients asked for; whether that still held is only known
-//! to who applies them. So the deliveries of the message are followed here by the rules of `state::delivery`, for
-//! this message alone.
+//! A command records what the leader decided or a client requested; whether it took effect is known
+//! only when it is applied. This module therefore applies the rules of `state::delivery` to a
+//! single message. `admin::history` reads the log.
 //!
-//! Not here: reading the log (`admin::history`). Not known here: that a message of a FIFO group
-//! that the leader chose was held back after all, since its message group had been handed out by
-//! another leader.
+//! The replay has one blind spot: the leader may select a FIFO message that the applier then
+//! defers, because another leader has already delivered from the same message group.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +19,7 @@ use crate::state::SharedState;
 use crate::state::command;
 use crate::state::command::Command;
 
-/// One index entry of the message.
+/// A position of the message in a queue, with its index entry.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct QueuePosition {
     pub(crate) topic_id: u32,
@@ -36,7 +35,7 @@ impl QueuePosition {
     }
 }
 
-/// The names of topics and groups.
+/// The names of topics and consumer groups, by ID.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Names {
     pub(crate) topics: BTreeMap<u32, String>,
@@ -67,34 +66,34 @@ impl Names {
     }
 }
 
-/// Most events of one history.
+/// The maximum number of events in one history.
 const EVENTS_MAX: usize = 2_000;
 
-/// The history of one message, while entries are read in order.
+/// Builds the history of one message from log entries that are fed in order.
 #[derive(Debug)]
 pub(crate) struct History {
     names: Names,
     message_id: Vec<u8>,
     positions: Vec<QueuePosition>,
-    /// By index in `positions` and group id.
+    /// The delivery state, by (index in `positions`, consumer group ID).
     tracks: BTreeMap<(usize, u32), Track>,
     events: Vec<wire::HistoryEvent>,
-    /// As in the state: it never goes back.
+    /// The latest entry timestamp. As in the state machine, it never decreases.
     time_ms: u64,
-    /// The entry that is read.
+    /// The log index of the current entry.
     log_index: u64,
 }
 
-/// How far a group is with the message at one position.
+/// The replayed state of one consumer group for one position of the message.
 #[derive(Debug, Default)]
 struct Track {
-    /// `None`: not known.
+    /// The group's next offset in the queue, or `None` if it is unknown.
     cursor: Option<u64>,
     delivery: Option<Delivery>,
 }
 
 impl History {
-    /// `positions` are all index entries of the message.
+    /// Creates an empty history. `positions` must contain all index entries of the message.
     pub(crate) fn new(names: Names, message_id: &[u8], positions: Vec<QueuePosition>) -> Self {
         Self {
             names,
@@ -107,12 +106,12 @@ impl History {
         }
     }
 
-    /// Notes what stands before everything else.
+    /// Adds the first event, which describes the send.
     pub(crate) fn begin(&mut self, event: wire::HistoryEvent) {
         self.events.push(event);
     }
 
-    /// Whether no more events are taken.
+    /// Returns whether the history has reached [`EVENTS_MAX`] events.
     pub(crate) fn is_full(&self) -> bool {
         self.events.len() >= EVENTS_MAX
     }
@@ -121,7 +120,8 @@ impl History {
         self.events
     }
 
-    /// Takes the commands of the next entry, each with its position; sends may be left out.
+    /// Replays the next log entry. Each command is paired with its ordinal in the entry; sends may
+    /// be omitted.
     pub(crate) fn entry(&mut self, log_index: u64, time_ms: u64, commands: &[(u64, Command)]) {
         self.log_index = log_index;
         self.time_ms = self.time_ms.max(time_ms);
@@ -145,7 +145,7 @@ impl History {
             Command::CommitOffsets(it) => {
                 self.move_cursors((it.group_id, it.topic_id), &it.queues, true)
             }
-            // Cursors move over what is gone.
+            // A trim moves cursors past the deleted messages, so their positions become unknown.
             Command::Trim(_) | Command::TrimQueues(_) => {
                 self.tracks.values_mut().for_each(|track| track.cursor = None);
             }
@@ -153,7 +153,7 @@ impl History {
         }
     }
 
-    /// The positions at which the message arrived with this entry, other than by being sent.
+    /// Adds an event for each position at which the current entry requeued the message.
     fn came_into_queues(&mut self, commands: &[(u64, Command)]) {
         let arrived =
             |position: &&QueuePosition| position.entry.requeued_index == Some(self.log_index);
@@ -193,7 +193,8 @@ impl History {
         }
     }
 
-    /// In the order of `apply`: deleted, read again, once more, for the first time.
+    /// Replays a pop for one queue, in the same order as the applier: dropped messages, repeated
+    /// responses, redeliveries, first deliveries.
     fn part_of_checkout(
         &mut self,
         nonce: u64,
@@ -224,7 +225,7 @@ impl History {
             happened.push((Kind::HandedOut, record.attempt));
             track.delivery = Some(record.into());
         }
-        // Another cursor: it was overtaken by a change of leader.
+        // If the pop starts at a different cursor, a leader change made it stale.
         let at_cursor = track.cursor.is_none_or(|cursor| cursor == part.from_offset);
         if part.next_offset != part.from_offset && at_cursor {
             track.cursor = Some(part.next_offset);
@@ -255,7 +256,7 @@ impl History {
     fn ack(&mut self, receipt: &wire::Receipt) {
         let time_ms = self.time_ms;
         let Some((at, track)) = self.track(receipt) else { return };
-        // None: consumed before, and answered like the first time.
+        // Without a delivery, this is a duplicate acknowledgement, which succeeds with no effect.
         let Some(delivery) = &track.delivery else { return };
         let attempt = delivery.attempt();
         let kind = match delivery.is_current(receipt.nonce, time_ms) {
@@ -301,7 +302,7 @@ impl History {
         let attempt = delivery.attempt();
         let kind = match delivery.is_given_up(command, time_ms) {
             true => Kind::DeadLettered,
-            // Overtaken by another delivery: the leader changed nothing.
+            // A newer delivery made the leader's command stale, so it had no effect.
             false if command.exhausted => return,
             false => Kind::TooLate,
         };
@@ -328,7 +329,8 @@ impl History {
         }
     }
 
-    /// Renewals come every few seconds for as long as a consumer works: one event for those in a row.
+    /// Records a renewal. Renewals occur every few seconds while a consumer works, so consecutive
+    /// ones are merged into one event.
     fn note_renewal(
         &mut self,
         at: usize,
@@ -408,7 +410,7 @@ impl History {
         }
     }
 
-    /// What is known of the delivery that a receipt speaks of, whatever its nonce.
+    /// Returns the position index and the group state that a receipt refers to, ignoring its nonce.
     fn track(&mut self, receipt: &wire::Receipt) -> Option<(usize, &mut Track)> {
         let at = self.positions.iter().position(|position| {
             (position.topic_id, position.queue_id, position.offset)
@@ -448,7 +450,7 @@ mod tests {
 
     const IDS: (u32, u32) = (1, 2);
 
-    /// The history of a message at offset 5 of queue 0, which entry 10 stored.
+    /// Returns an empty history for a message that entry 10 stored at offset 5 of queue 0.
     fn history() -> History {
         let entry = IndexEntry {
             log_index: 10,
@@ -486,13 +488,13 @@ mod tests {
         wire::QueueCheckout { again: vec![5], ..Default::default() }
     }
 
-    /// Of the delivery that the first command of an entry made.
+    /// Returns the receipt of the delivery made by the first command of entry `log_index`.
     fn receipt(log_index: u64) -> wire::Receipt {
         let nonce = log_index * command::COMMANDS_MAX as u64;
         wire::Receipt { group_id: IDS.0, topic_id: IDS.1, queue_id: 0, offset: 5, nonce }
     }
 
-    /// Kind and attempt of each event, after one command an entry, each at its time.
+    /// Replays each (time, command) pair as one entry. Returns the kind and attempt of each event.
     fn told(commands: Vec<(u64, Command)>) -> Vec<(Kind, u32)> {
         let mut history = history();
         for (log_index, (time_ms, command)) in (11..).zip(commands) {
@@ -506,15 +508,15 @@ mod tests {
         let ack = |log_index| Command::Ack(wire::Ack { receipt: Some(receipt(log_index)) });
         let commands = vec![
             (100, checkout(new(0, 3), 200, "")),
-            // Overtaken by a change of leader: not at the cursor.
+            // This pop is stale after a leader change: it does not start at the cursor.
             (100, checkout(new(4, 8), 200, "")),
             (100, checkout(new(3, 8), 200, "")),
-            // Still invisible.
+            // The message is still invisible.
             (199, checkout(again(), 300, "")),
             (200, checkout(again(), 300, "")),
             (201, ack(13)),
             (202, ack(15)),
-            // Repeated: answered like the first.
+            // A duplicate acknowledgement has no effect.
             (203, ack(15)),
         ];
         let expected =

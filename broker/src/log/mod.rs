@@ -1,6 +1,12 @@
-//! How decisions come into the log, at what time, and what the log says about them later.
+//! The broker's interface to the Raft log.
 //!
-//! Not here: commands and what they do (`state`), and the log itself (`raft-store`).
+//! - `proposer` batches commands into log entries.
+//! - `clock` provides the timestamps of the entries.
+//! - `record` holds a message together with its stored encoding.
+//! - `history` reconstructs the deliveries of one message from past entries.
+//!
+//! The `state` module defines the commands and their effects. The `raft-store` crate implements the
+//! log itself.
 
 pub(crate) mod clock;
 pub(crate) mod history;

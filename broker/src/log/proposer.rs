@@ -1,14 +1,18 @@
-//! Turns decisions into log entries: what waits together becomes one entry.
+//! Batches commands into Raft log entries.
 //!
-//! While entries are on their way, new commands gather; there is no waiting when nothing is under way. An entry takes far
-//! more processor time on all nodes than one more command in it, so small ones go one at a time.
+//! New commands accumulate while entries are in flight; when none is, a command is proposed
+//! immediately. An entry costs far more CPU time on all nodes than an extra command in it, so only
+//! one small entry is in flight at a time.
 //!
-//! When more waits than one entry holds, clients take turns, and large commands wait apart: a client that sends little
-//! does not wait behind all that others send.
+//! When the backlog exceeds one entry, clients are served by fair queuing, and large commands wait
+//! in a separate queue. A client that sends little therefore does not wait behind heavy senders.
 //!
-//! Invariants: small commands of one client enter the log in the order they were submitted, and so do all checkouts; an
-//! entry has at most [`ENTRY_BYTES_MAX`] and makes at most [`ENTRY_CHANGES_MAX`] changes, unless one command alone has more;
-//! the time in entries never goes back within a leadership.
+//! # Invariants
+//!
+//! - The small commands of one client enter the log in submission order, and so do all pops.
+//! - An entry has at most `ENTRY_BYTES_MAX` bytes and makes at most `ENTRY_CHANGES_MAX` changes,
+//!   unless a single command exceeds these limits.
+//! - Entry timestamps never decrease within a term.
 
 use std::collections::BTreeMap;
 use std::collections::HashMap;
@@ -34,31 +38,36 @@ use crate::state::command::COMMANDS_MAX;
 use crate::state::command::Command;
 use crate::state::command::Encoded;
 
-/// Bytes of commands in one entry, before a further one is begun.
+/// The maximum total size of the commands in one entry.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
-/// Messages, deliveries or names that one entry changes. Each takes up to 10 µs to apply, and all other requests wait.
+/// The maximum number of messages, deliveries or names that one entry changes. Each takes up to 10
+/// µs to apply, during which all other requests wait.
 const ENTRY_CHANGES_MAX: usize = COMMANDS_MAX / 2;
-/// Large entries under way. More would only make them smaller: the disk takes one flush at a time.
+/// The maximum number of large entries in flight. The disk does one flush at a time, so a higher
+/// limit would only make the entries smaller.
 const ENTRIES_UNDER_WAY: usize = 3;
-/// Commands of each kind that may wait. More, and callers wait for a place, in the order in which they came: this is more
-/// than clients have calls under way.
+/// The capacity of each queue, in commands. When it is full, callers wait in FIFO order. It exceeds
+/// the number of client requests that can be in flight.
 const QUEUE_LENGTH: usize = 65_536;
-/// Bytes of these commands, but for those that are submitted to a [`Slot`] and small.
+/// The capacity of each queue, in bytes. Commands submitted through a [`Slot`] are small and are
+/// not counted.
 const QUEUE_BYTES_MAX: usize = 32 << 20;
-/// Cost from which on a command is a large one. An entry is large with as many bytes, or when it is half full of changes.
+/// The cost at which a command counts as large. An entry counts as large at this size, or when it
+/// has half the maximum number of changes.
 const LARGE_BYTES: usize = 64 << 10;
-/// How much each client may have in the log before what waits for no turn.
+/// The head start, in bytes, that each client gets over commands that are not assigned to a client.
 const TURN_BYTES: u64 = 16 << 10;
 
-/// The outcome of a command.
+/// The result of a proposal: the state machine's reply, or the reason why there is none.
 pub type Outcome = Result<CommandReply, ProposeError>;
 
 tokio::task_local! {
-    /// The client for which a task submits commands.
+    /// The hash of the client address on whose behalf the current task submits commands.
     static CLIENT: u64;
 }
 
-/// Does `work` for the client at `address`: the commands that it submits take turns with those of other clients.
+/// Runs `work` on behalf of the client at `address`, so that its commands are queued fairly with
+/// the commands of other clients.
 pub(crate) fn for_client<F: Future>(
     address: &str,
     work: F,
@@ -67,7 +76,8 @@ pub(crate) fn for_client<F: Future>(
 }
 
 struct Proposal {
-    /// `None`: it waits for no turn, but keeps its order.
+    /// The fair queuing key. Commands with `None` bypass fair queuing but keep their relative
+    /// order.
     client: Option<u64>,
     command: Encoded,
     reply: oneshot::Sender<Outcome>,
@@ -75,19 +85,19 @@ struct Proposal {
     _room: Option<OwnedSemaphorePermit>,
 }
 
-/// Where commands are submitted. Cheap to clone.
+/// A handle for proposing commands. Cheap to clone.
 #[derive(Clone)]
 pub struct Proposer {
     small: Queue,
     large: Queue,
 }
 
-/// Commands that wait.
+/// The sending side of a command queue, bounded by count and by size.
 #[derive(Clone)]
 struct Queue {
     proposals: mpsc::UnboundedSender<Proposal>,
     places: Arc<Semaphore>,
-    /// Bytes that may still be queued.
+    /// One permit for each byte that may still be queued.
     room: Arc<Semaphore>,
     raft: RaftHandle,
 }
@@ -106,19 +116,20 @@ impl Queue {
                 let (proposals, raft) = (self.proposals.clone(), self.raft.clone());
                 Ok(Slot { permit, proposals, raft })
             }
-            Err(_) => Err(ProposeError::Stopped("the proposer ended".to_owned())),
+            Err(_) => Err(ProposeError::Stopped("the proposer has stopped".to_owned())),
         }
     }
 
-    /// Waits until the queue has room for `bytes` more.
+    /// Waits until the queue has capacity for `bytes` more bytes, and reserves it.
     async fn take_room(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         let bytes = bytes.min(QUEUE_BYTES_MAX) as u32;
-        // An error means that the semaphore was closed, which nobody does.
+        // Acquiring fails only if the semaphore is closed, which never happens.
         self.room.clone().acquire_many_owned(bytes).await.ok()
     }
 }
 
-/// A place in the queue: submitting to it does not wait, so it can be done under a lock.
+/// Reserved capacity for one command. Submitting through a slot never waits, so it is safe while
+/// holding a lock.
 pub struct Slot {
     permit: OwnedSemaphorePermit,
     proposals: mpsc::UnboundedSender<Proposal>,
@@ -126,10 +137,11 @@ pub struct Slot {
 }
 
 impl Slot {
-    /// Submits `command`; the outcome comes later.
+    /// Queues `command` and returns a handle to its result.
     pub fn submit(self, command: &Command) -> Submitted {
         let client = match command {
-            // It depends on the checkouts before it, also on those of other clients.
+            // A pop depends on all earlier pops, including other clients', so it must not be
+            // reordered.
             Command::Checkout(_) => None,
             _ => client(),
         };
@@ -146,11 +158,12 @@ impl Slot {
         match self.raft.require_feature_level(command.feature_level()) {
             Ok(()) => {
                 let (_place, _room) = (self.permit, room);
-                // An error drops the reply: its receiver is told that the proposer ended.
+                // A failed send drops `reply`, so the receiver reports that the proposer has
+                // stopped.
                 let _ = self.proposals.send(Proposal { client, command, reply, _place, _room });
             }
             Err(error) => {
-                // The receiver is still here.
+                // This cannot fail, because the receiver is still in scope.
                 let _ = reply.send(Err(error));
             }
         }
@@ -158,26 +171,26 @@ impl Slot {
     }
 }
 
-/// For whom this task works. `None`: for the broker itself, or an operator.
+/// Returns the client that the current task works for, or `None` for internal and admin commands.
 fn client() -> Option<u64> {
     CLIENT.try_with(|client| *client).ok()
 }
 
-/// A command on its way.
+/// A handle to the result of a submitted command.
 pub struct Submitted(oneshot::Receiver<Outcome>);
 
 impl Submitted {
-    /// Waits for the outcome.
+    /// Waits until the command has been applied, and returns the reply.
     ///
     /// # Errors
     /// See [`ProposeError`].
     pub async fn outcome(self) -> Outcome {
-        self.0.await.unwrap_or_else(|_| Err(ProposeError::Stopped("the proposer ended".to_owned())))
+        self.0.await.unwrap_or_else(|_| Err(ProposeError::Stopped("the proposer has stopped".to_owned())))
     }
 }
 
 impl Proposer {
-    /// Begins proposing to `raft`. Ends when the last handle is dropped.
+    /// Spawns the task that proposes to `raft`. The task exits when the last handle is dropped.
     pub fn start(raft: RaftHandle, state: Arc<SharedState>) -> Self {
         let (small, small_waiting) = Queue::new(raft.clone());
         let (large, large_waiting) = Queue::new(raft.clone());
@@ -185,28 +198,28 @@ impl Proposer {
         Self { small, large }
     }
 
-    /// Commands that wait for a place in an entry.
+    /// Returns the number of commands that are waiting to be added to an entry.
     pub(crate) fn waiting_count(&self) -> usize {
         let waiting = |queue: &Queue| QUEUE_LENGTH - queue.places.available_permits();
         waiting(&self.small) + waiting(&self.large)
     }
 
-    /// Waits for a place among the small commands.
+    /// Reserves a slot in the queue for small commands, waiting if the queue is full.
     ///
     /// # Errors
-    /// The node is ending.
+    /// Returns [`ProposeError::Stopped`] if the node is shutting down.
     pub async fn slot(&self) -> Result<Slot, ProposeError> {
         self.small.slot().await
     }
 
-    /// Submits `command`, when there is room for it, and waits for its outcome.
+    /// Submits `command` once the queue has capacity, and waits until it has been applied.
     ///
     /// # Errors
     /// See [`ProposeError`].
     pub async fn propose(&self, command: &Command) -> Outcome {
         let record_bytes = command.record_bytes();
         if record_bytes >= LARGE_BYTES {
-            // Before it is encoded, which takes as much memory again.
+            // Reserve capacity before encoding, which doubles the command's memory use.
             let room = self.large.take_room(record_bytes).await;
             let slot = self.large.slot().await?;
             return slot.send(client(), command::encode(command), room).outcome().await;
@@ -214,7 +227,7 @@ impl Proposer {
         self.propose_encoded(command::encode(command)).await
     }
 
-    /// The same with an encoded command.
+    /// Like [`Self::propose`], but for a command that is already encoded.
     pub(crate) async fn propose_encoded(&self, command: Encoded) -> Outcome {
         let queue = if command.cost() < LARGE_BYTES { &self.small } else { &self.large };
         let room = queue.take_room(command.size()).await;
@@ -232,9 +245,9 @@ async fn run(raft: RaftHandle, state: Arc<SharedState>, mut waiting: Waiting) {
             () = until_answered(&mut under_way), if !under_way.is_empty() => (),
             first = waiting.next(), if may_begin => {
                 let Some(first) = first else { break };
-                // A task that was just woken runs before all others (tokio's LIFO slot). Yielding lets callers that
-                // are ready submit their commands first, so that they share an entry. It also wakes another thread, in
-                // vain where callers come one by one.
+                // A task that was just woken runs before all others (Tokio's LIFO slot). Yielding
+                // lets other ready callers submit first, so that their commands share an entry. It
+                // also wakes another thread, which is wasteful when commands arrive one by one.
                 if waiting.is_shared {
                     tokio::task::yield_now().await;
                 }
@@ -247,8 +260,9 @@ async fn run(raft: RaftHandle, state: Arc<SharedState>, mut waiting: Waiting) {
     join_all(under_way).await;
 }
 
-/// Waits until some of these entries are answered, and takes them out. `FuturesOrdered` would wake this task again each time
-/// it has looked at all of them, and tokio wakes another thread for a task that is woken while it runs.
+/// Waits until at least one in-flight entry completes, and removes the completed ones.
+/// `FuturesOrdered` would wake this task again after each full poll, and Tokio wakes another thread
+/// for a task that is woken while it runs.
 async fn until_answered<F: Future<Output = ()>>(under_way: &mut Vec<Pin<Box<F>>>) {
     let count = under_way.len();
     poll_fn(|context| {
@@ -258,14 +272,16 @@ async fn until_answered<F: Future<Output = ()>>(under_way: &mut Vec<Pin<Box<F>>>
     .await;
 }
 
-/// Commands of one size that are not in an entry yet.
+/// The receiving side of a command queue. Under a backlog, it orders commands by start-time fair
+/// queuing.
 struct Turns {
     arriving: mpsc::UnboundedReceiver<Proposal>,
-    /// What was left when an entry was full, by start and number. A command of a client starts where the one before it ends:
-    /// who has had less comes first.
+    /// The backlog, ordered by (virtual start time, sequence number). A client's command starts
+    /// where its previous command ends, so clients that have used less go first.
     left: BTreeMap<(u64, u64), Proposal>,
-    /// Where the last command started that was taken, and where the next one of each client starts that is ahead of it.
+    /// The virtual start time of the most recently dequeued command.
     position: u64,
+    /// The virtual start time of the next command of each client that is ahead of `position`.
     next_starts: HashMap<u64, u64>,
     next_number: u64,
 }
@@ -276,7 +292,7 @@ impl Turns {
         Self { arriving, left, position: 0, next_starts, next_number: 0 }
     }
 
-    /// Waits for the next command. `None`: nobody submits any more.
+    /// Waits for the next command. Returns `None` once all senders have been dropped.
     async fn next(&mut self) -> Option<Proposal> {
         match self.take() {
             Some(next) => Some(next),
@@ -284,7 +300,7 @@ impl Turns {
         }
     }
 
-    /// The next command, if one waits.
+    /// Returns the next command without waiting.
     fn take(&mut self) -> Option<Proposal> {
         let Some(((start, _), next)) = self.left.pop_first() else {
             return self.arriving.try_recv().ok();
@@ -293,7 +309,7 @@ impl Turns {
         Some(next)
     }
 
-    /// Gives everything that has arrived its turn.
+    /// Assigns a virtual start time to each newly received command and moves it to the backlog.
     fn sort(&mut self) {
         self.next_starts.retain(|_, start| *start > self.position);
         while let Ok(proposal) = self.arriving.try_recv() {
@@ -312,19 +328,19 @@ impl Turns {
     }
 }
 
-/// All commands that are not in an entry yet.
+/// Forms entries from the queues of small and large commands.
 struct Waiting {
     small: Turns,
     large: Turns,
-    /// One that did not fit into the last entry.
+    /// A command that did not fit into the previous entry.
     held: Option<Proposal>,
-    /// Whose turn it is, when both wait.
+    /// Whether a large command goes next if both queues have commands.
     large_first: bool,
-    /// The last entry was full: clients take turns.
+    /// Whether the previous entry was full, which enables fair queuing.
     is_behind: bool,
-    /// The last entry had several commands.
+    /// Whether the previous entry had several commands.
     is_shared: bool,
-    /// Entries that may be under way, by the size of the last one.
+    /// The current limit on entries in flight, based on the size of the previous entry.
     under_way_max: usize,
 }
 
@@ -334,9 +350,11 @@ impl Waiting {
         Self { small, large, held, large_first, is_behind, is_shared, under_way_max: 1 }
     }
 
-    /// The command with which an entry begins. `None`: nobody submits any more.
+    /// Waits for the first command of the next entry. Returns `None` once all senders have been
+    /// dropped.
     async fn next(&mut self) -> Option<Proposal> {
-        // Otherwise large commands would wait for as long as each entry leaves a small one behind.
+        // Let a large command overtake a small leftover. Otherwise large commands would starve for
+        // as long as every entry leaves a small command behind.
         let is_small = |held: &Proposal| held.command.cost() < LARGE_BYTES;
         let may_overtake = self.large_first && self.held.as_ref().is_some_and(is_small);
         let large = if may_overtake { self.large.take() } else { None };
@@ -357,7 +375,8 @@ impl Waiting {
         next
     }
 
-    /// Everything that waits and fits in one entry with the first command; what does not is held for the next.
+    /// Returns `first` and all queued commands that fit into the same entry. The first command that
+    /// does not fit is kept for the next entry.
     fn gather(&mut self, first: Proposal) -> Vec<Proposal> {
         if self.is_behind {
             self.small.sort();
@@ -385,7 +404,7 @@ impl Waiting {
     }
 }
 
-/// Hands one entry to Raft; the returned future answers its proposals.
+/// Submits one entry to Raft. The returned future waits for it to be applied and sends the replies.
 async fn propose(
     raft: &RaftHandle,
     time_ms: u64,
@@ -394,7 +413,7 @@ async fn propose(
     metrics::histogram!("raftmq_commands_per_entry").record(batch.len() as f64);
     let (commands, replies): (Vec<_>, Vec<_>) =
         batch.into_iter().map(|Proposal { command, reply, .. }| (command, reply)).unzip();
-    // Handed over before the next entry is gathered, so that the log keeps the order.
+    // Submit before the next batch is formed, so that the log preserves the order.
     let entry = raft.submit(command::encode_entry(time_ms, &commands)).await;
     async move {
         let outcome = match entry {
@@ -421,7 +440,7 @@ fn replies_of(reply: Reply, count: usize) -> Vec<CommandReply> {
     let replies = reply.0.and_then(|reply| reply.downcast::<Vec<CommandReply>>().ok());
     match replies {
         Some(replies) if replies.len() == count => *replies,
-        _ => panic!("an entry of {count} commands was answered with something else"),
+        _ => panic!("unexpected reply to an entry of {count} commands"),
     }
 }
 
@@ -454,7 +473,7 @@ mod tests {
     #[tokio::test]
     async fn a_command_is_not_written_before_the_group_has_its_feature_level() {
         let (node, _raft, _directory) = assemble_alone().await;
-        // Of a kind that only a later version has.
+        // Use a command kind that only a later version supports.
         let later = Encoded { kind: u8::MAX, body: Default::default(), changes: 1 };
         let refused = node.proposer.slot().await.unwrap().send(None, later, None).outcome().await;
         assert!(matches!(refused, Err(ProposeError::NotYet { .. })), "{refused:?}");
@@ -480,7 +499,7 @@ mod tests {
         }
     }
 
-    /// Submits a command of 512 bytes that is known by its number.
+    /// Submits a 512-byte command that is identified by `number`.
     fn submit(proposals: &mpsc::UnboundedSender<Proposal>, client: Option<u64>, number: u8) {
         submit_changing(proposals, client, number, 1);
     }
@@ -497,7 +516,7 @@ mod tests {
         proposals.send(Proposal { client, command, reply, _place, _room: None }).unwrap();
     }
 
-    /// The clients and numbers of the commands of the next entry.
+    /// Returns the client and the number of each command in the next entry.
     async fn next_entry(waiting: &mut Waiting) -> Vec<(Option<u64>, u8)> {
         let first = waiting.next().await.unwrap();
         let batch = waiting.gather(first);
@@ -522,7 +541,7 @@ mod tests {
             let own = entry.iter().filter(move |(other, _)| *other == client);
             Vec::from_iter(own.map(|(_, number)| *number))
         };
-        // Each in the order in which it was submitted.
+        // Each client's commands stay in submission order.
         assert_eq!((numbers_of(None), numbers_of(Some(2))), (vec![1, 2], vec![1, 2]));
         let of_first = numbers_of(Some(0));
         assert!(of_first.windows(2).all(|pair| pair[1] == pair[0].wrapping_add(1)));
@@ -539,7 +558,7 @@ mod tests {
         let (small, small_arriving) = mpsc::unbounded_channel();
         let (large, large_arriving) = mpsc::unbounded_channel();
         let mut waiting = Waiting::new(Turns::new(small_arriving), Turns::new(large_arriving));
-        // They do not fill an entry exactly.
+        // These commands do not fill an entry exactly, so each entry leaves one behind.
         (0..200).for_each(|number| submit_changing(&small, Some(1), number, 10));
         let mut commands = next_entry(&mut waiting).await;
         submit_changing(&large, Some(2), 0, ENTRY_CHANGES_MAX);

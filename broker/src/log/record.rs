@@ -1,4 +1,4 @@
-//! A message with the bytes that are stored.
+//! A message paired with the encoding that is stored in the log.
 
 use std::ops::Deref;
 
@@ -12,13 +12,15 @@ use serde::Serialize;
 use serde::Serializer;
 use serde::de::Error;
 
-/// From this size on, a record is made so that its body is in memory once.
+/// The size from which a record shares its body with its encoding instead of keeping two copies.
 const LARGE_BYTES: usize = 64 << 10;
-/// Keys and properties of an ordinary message, and the memory that each takes when it is decoded, however short it is.
+/// The number of keys and properties in a typical message.
 const ENTRIES_USUAL: usize = 16;
+/// The memory overhead of one decoded key or property, regardless of its length.
 const ENTRY_BYTES: usize = 112;
 
-/// A message and its encoding: encoded once, by the node that the producer called, and passed on as it is.
+/// A message and its encoding. The node that receives the send encodes the message once, and the
+/// bytes are passed on unchanged.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Record {
     message: wire::Message,
@@ -31,12 +33,15 @@ impl Record {
         if bytes.len() < LARGE_BYTES {
             return Self { message, bytes };
         }
-        // The body of `message` is a part of the request, and keeps all of it.
+        // The body is a slice of the request buffer and keeps all of it alive. Decode the message
+        // again, so that the body refers to `bytes` instead.
         Self::decode(bytes.clone()).unwrap_or(Self { message, bytes })
     }
 
+    /// Decodes a record.
+    ///
     /// # Errors
-    /// The bytes are not an encoded message.
+    /// Returns an error if `bytes` is not an encoded message.
     pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let message = wire::Message::decode(bytes.clone())?;
         Ok(Self { message, bytes })
@@ -46,12 +51,13 @@ impl Record {
         &self.bytes
     }
 
-    /// Memory that unusually many keys and properties take.
+    /// Returns the extra memory used by keys and properties beyond the typical number.
     pub(crate) fn decoded_bytes(&self) -> usize {
         (self.keys.len() + self.properties.len()).saturating_sub(ENTRIES_USUAL) * ENTRY_BYTES
     }
 
-    /// Returns `all` one by one. Until then, those with [`Self::decoded_bytes`] keep only their encoding.
+    /// Iterates over `all`. Records with nonzero [`Self::decoded_bytes`] keep only their encoding
+    /// until they are yielded.
     pub(crate) fn decode_lazily<T>(
         mut all: Vec<T>,
         record: fn(&mut T) -> &mut Self,
@@ -64,7 +70,7 @@ impl Record {
         all.into_iter().zip(cleared).map(move |(mut one, is_cleared)| {
             let record = record(&mut one);
             if is_cleared {
-                // These bytes are the encoding of a message.
+                // Decoding cannot fail, because the bytes are the encoding of a message.
                 record.message = wire::Message::decode(record.bytes.clone()).unwrap_or_default();
             }
             one

@@ -1,6 +1,8 @@
-//! Counters of topics and consumer groups. The next scrape after a topic or group was deleted removes its counters.
+//! Per-topic and per-group counters. The first scrape after a topic or group is deleted removes its
+//! series.
 //!
-//! Every send and receive counts. So counting does not wait for a scrape, and takes ids: a scrape looks up the names.
+//! Every send and receive updates these counters, so updates never wait for a scrape and are keyed
+//! by ID. The scrape resolves the IDs to names.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,33 +16,34 @@ use super::page::Page;
 use crate::state::SharedState;
 use crate::state::State;
 
-/// Upper bounds of sizes in bytes, as RocketMQ has them.
+/// The upper bounds in bytes of the size histogram buckets, matching RocketMQ.
 const SIZES: [usize; 6] = [1 << 10, 4 << 10, 512 << 10, 1 << 20, 2 << 20, 4 << 20];
-/// Stands for the topics and groups above the limit, which share one series. None of them can have this name or id.
+/// The label value of the overflow series, which aggregates the topics and groups beyond the series
+/// limit. No real topic or group can have this name or the ID `OTHERS_ID`.
 const OTHERS: &str = "(others)";
 const OTHERS_ID: u32 = u32::MAX;
 
-/// What one series counts.
+/// The key that identifies a series within a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Counted {
     topic_id: u32,
     group_id: Option<u32>,
-    /// A further label.
+    /// An optional extra label, as a name and a value.
     kind: Option<(&'static str, &'static str)>,
 }
 
 impl Counted {
-    /// Messages of a topic.
+    /// Returns the key for the messages of a topic.
     pub(crate) fn topic(topic_id: u32) -> Self {
         Self { topic_id, group_id: None, kind: None }
     }
 
-    /// Messages that a consumer group gets from a topic, by their ids.
+    /// Returns the key for the messages that a consumer group receives from a topic.
     pub(crate) fn consumed((group_id, topic_id): (u32, u32)) -> Self {
         Self { topic_id, group_id: Some(group_id), kind: None }
     }
 
-    /// Only those with this label.
+    /// Returns the key with an extra label.
     pub(crate) fn with(self, label: &'static str, value: &'static str) -> Self {
         Self { kind: Some((label, value)), ..self }
     }
@@ -49,7 +52,7 @@ impl Counted {
         Self { topic_id: OTHERS_ID, group_id: self.group_id.map(|_| OTHERS_ID), ..self }
     }
 
-    /// `None`: the topic or the group does not exist any more.
+    /// Resolves the key to labels. Returns `None` if the topic or group no longer exists.
     fn labels(&self, state: &State) -> Option<Vec<(&'static str, String)>> {
         let others = || (self.topic_id == OTHERS_ID).then(|| OTHERS.to_owned());
         let topic = state.topics.get(&self.topic_id).map(|topic| topic.record.name.clone());
@@ -58,14 +61,14 @@ impl Counted {
             let group = state.groups.get(group_id).map(|group| group.name.clone());
             labels.push(("consumer_group", group.or_else(others)?));
         }
-        // Types of messages are in capitals elsewhere.
+        // Message type names are upper case elsewhere, but lower case in labels.
         labels.extend(self.kind.map(|(label, value)| (label, value.to_lowercase())));
         labels.push(("is_system", "false".to_owned()));
         Some(labels)
     }
 }
 
-/// All counters, by the name of their metric.
+/// All per-topic and per-group counters, by metric name.
 #[derive(Debug, Default)]
 pub(crate) struct Counters(RwLock<BTreeMap<&'static str, Metric>>);
 
@@ -74,19 +77,19 @@ type Metric = BTreeMap<Counted, Arc<Count>>;
 #[derive(Debug, Default)]
 struct Count {
     total: AtomicU64,
-    /// Of a histogram: the number of sizes in each bucket. The last bucket has no upper bound.
+    /// The per-bucket counts, if the series is a histogram. The last bucket has no upper bound.
     sizes: [AtomicU64; SIZES.len() + 1],
 }
 
 impl Counters {
-    /// Adds to counters.
+    /// Increments the named counters of a series.
     pub(crate) fn add(&self, counted: Counted, counts: &[(&'static str, u64)]) {
         for (name, count) in counts {
             self.count(name, counted).total.fetch_add(*count, Ordering::Relaxed);
         }
     }
 
-    /// Adds sizes in bytes to a histogram.
+    /// Records sizes in bytes in the histogram `name`.
     pub(crate) fn add_sizes(&self, counted: Counted, name: &'static str, sizes: &[usize]) {
         let count = self.count(name, counted);
         for size in sizes {
@@ -109,9 +112,9 @@ impl Counters {
         })
     }
 
-    /// Adds the counters to the page, and removes those of topics and groups that do not exist any more.
+    /// Writes the counters to `page` and removes the series of deleted topics and groups.
     pub(crate) fn write(&self, state: &SharedState, page: &mut Page) {
-        // A copy, so that nobody who counts waits.
+        // Work on a copy, so that the scrape does not block updates.
         let all = self.0.read().clone();
         for (name, metric) in all {
             let last = metric.last_key_value();
@@ -160,7 +163,7 @@ mod tests {
     use crate::state::LiteTopics;
     use crate::state::Topic;
 
-    /// With one topic, which is called `t` and has the id 1.
+    /// Renders the counters against a state that has a single topic, `t`, with ID 1.
     fn page(counters: &Counters) -> String {
         let (state, mut page) = (SharedState::default(), Page::new(&[]));
         let record = TopicRecord { id: 1, name: "t".to_owned(), ..Default::default() };

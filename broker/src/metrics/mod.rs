@@ -1,9 +1,9 @@
-//! Metrics: with the names of RocketMQ 5 where it has them, otherwise with the prefix `raftmq_`.
+//! Broker metrics. Names follow RocketMQ 5 where it has an equivalent, and otherwise start with
+//! `raftmq_`.
 //!
-//! Counters and histograms are recorded where things happen: those of topics and groups by [`Counters`], all others by
-//! the recorder of the process.
-//!
-//! Not here: what is computed at each scrape (`gauges`).
+//! Counters and histograms are recorded where the events occur. [`Counters`] holds the per-topic
+//! and per-group series, and the global `metrics` recorder holds all other series. The `gauges`
+//! module computes gauges at scrape time, and [`Page`] renders the output.
 
 mod counters;
 mod page;
@@ -12,5 +12,6 @@ pub(crate) use self::counters::Counted;
 pub(crate) use self::counters::Counters;
 pub(crate) use self::page::Page;
 
-/// Series of one metric for topics, groups or clients. A page with more takes Prometheus too long.
+/// The maximum number of per-topic, per-group or per-client series in one metric. More would make
+/// Prometheus scrapes too slow.
 pub(crate) const SERIES_MAX: usize = 2000;

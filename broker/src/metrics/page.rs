@@ -1,15 +1,15 @@
-//! Series in the text form of Prometheus.
+//! A writer for the Prometheus text exposition format.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-/// The metrics of one scrape. Series of a deleted topic, group or client disappear with it; the recorder of the process
-/// would keep them forever.
+/// The output of one scrape. It is rebuilt each time, so the series of a deleted topic, group or
+/// client disappear, whereas the global recorder would keep them forever.
 #[derive(Debug)]
 pub(crate) struct Page {
-    /// Labels that every series has.
+    /// The formatted labels common to all series.
     common: String,
-    /// The series of each metric stand together.
+    /// The formatted lines by metric name, which keeps the series of each metric contiguous.
     metrics: BTreeMap<&'static str, String>,
 }
 
@@ -19,17 +19,19 @@ impl Page {
         Self { common, metrics: BTreeMap::new() }
     }
 
-    /// Adds a series of a gauge.
+    /// Adds a gauge sample.
     pub(crate) fn add(&mut self, name: &'static str, labels: &[(&str, &str)], value: u64) {
         self.add_line((name, "gauge"), "", labels, value);
     }
 
-    /// Says whether some topics, groups or messages are left out of a metric, or counted together: there is a limit.
+    /// Reports whether a limit caused topics, groups or messages to be omitted from `metric` or
+    /// aggregated.
     pub(crate) fn note_cut(&mut self, metric: &str, is_cut: bool) {
         self.add("raftmq_metrics_cut", &[("metric", metric)], is_cut.into());
     }
 
-    /// Adds a line of a metric with this name and type. What follows the name is the `suffix`.
+    /// Adds a sample to the metric with the given name and type. `suffix`, such as `_sum`, is
+    /// appended to the name.
     pub(crate) fn add_line(
         &mut self,
         (name, kind): (&'static str, &str),
@@ -43,7 +45,7 @@ impl Page {
             lines.push(',');
             lines.push_str(&text(*label));
         }
-        // Writing to a text does not fail.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(lines, "}} {value}");
     }
 

@@ -1,15 +1,14 @@
-//! How many refused requests the audit log takes.
-//!
-//! Not here: refusing them (`service::access`).
+//! Rate limiting of audit log entries for denied requests. `service::access` denies the requests.
 
 use raftmq_env::sync::Mutex;
 
 use crate::log::clock;
 
-/// Refused requests that the audit log takes in a second, so that strangers cannot fill a disk with them.
+/// The maximum number of denied requests logged per second, so that unauthenticated clients cannot
+/// fill the disk.
 const REFUSALS_MAX: u64 = 20;
 
-/// Limits how many refused requests the audit log takes.
+/// A fixed-window rate limiter for audit log entries about denied requests.
 #[derive(Default)]
 pub(crate) struct Refusals(Mutex<OfSecond>);
 
@@ -20,7 +19,7 @@ struct OfSecond {
 }
 
 impl Refusals {
-    /// Counts one. Returns whether it goes into the log.
+    /// Counts a denied request and returns whether it should be logged.
     pub(crate) fn count(&self) -> bool {
         metrics::counter!("raftmq_requests_refused_total", "cause" => "access").increment(1);
         let second = clock::now_ms() / 1000;
@@ -28,7 +27,7 @@ impl Refusals {
         if now.second != second {
             let left_out = now.count.saturating_sub(REFUSALS_MAX);
             if left_out > 0 {
-                tracing::warn!(target: "audit", count = left_out, "more requests were refused");
+                tracing::warn!(target: "audit", count = left_out, "suppressed denied requests");
             }
             *now = OfSecond { second, count: 0 };
         }

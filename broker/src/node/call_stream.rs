@@ -1,9 +1,10 @@
-//! One stream to the leader that small calls share.
+//! Multiplexes small forwarded requests over one bidirectional gRPC stream to the leader.
 //!
-//! A gRPC call of its own costs more than the small send that it relays. In a stream, calls that are ready together leave
-//! in one frame, and so do their answers. Nothing waits for a frame to fill.
+//! A separate gRPC call costs more than the small send that it forwards. On the shared stream,
+//! requests that are ready together leave in one frame, and so do their responses. Nothing is
+//! delayed to fill a frame.
 //!
-//! Not here: what the leader does with the calls (`service::relay`).
+//! `service::relay` implements the leader's side.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -21,15 +22,17 @@ use tonic::Status;
 
 use super::peers::Peer;
 
-/// Bytes of a call in the stream. A larger one would block those after it.
+/// The maximum size of a request on the stream. A larger one would cause head-of-line blocking.
 pub(crate) const STREAMED_BYTES_MAX: usize = 16 << 10;
-/// Calls that wait to be sent, and answers at the leader. Further ones wait with their callers, who count their bytes.
+/// The capacity of the outgoing request queue, and of the leader's response queue. When a queue is
+/// full, further items wait in their callers, which account for their memory.
 pub(crate) const STREAMED_WAITING_MAX: usize = 256;
 
-/// Who waits for an answer, by the number of the call; or why the stream has ended.
+/// The response channels of pending requests by request number, or the error that closed the
+/// stream.
 type Callers = Mutex<Result<BTreeMap<u64, oneshot::Sender<wire::RelayedAnswer>>, Status>>;
 
-/// A stream of calls to one node. Dropping it ends the stream.
+/// A multiplexed request stream to one node. Dropping it closes the stream.
 pub(crate) struct CallStream {
     calls: mpsc::Sender<wire::RelayedCall>,
     callers: Arc<Callers>,
@@ -48,25 +51,27 @@ impl CallStream {
         Self { calls, callers, next_number: AtomicU64::new(0) }
     }
 
-    /// Why the stream has ended; `None` while it is open.
+    /// Returns the error that closed the stream, or `None` while it is open.
     pub(super) fn end(&self) -> Option<Status> {
         self.callers.lock().as_ref().err().cloned()
     }
 
-    /// Sends `call` and waits for its answer.
+    /// Sends a request and waits for its response.
     ///
     /// # Errors
-    /// The stream has ended, or the other node did not take the call.
+    /// Fails if the stream has closed or the peer did not accept the request.
     ///
     /// # Cancel safety
-    /// A dropped future takes the call back until it is sent. After that, the other node gives it up at its deadline.
+    /// Dropping the future cancels a request that has not been sent yet. After that, the peer
+    /// abandons the request at its deadline.
     pub(crate) async fn call(
         &self,
         call: wire::RelayedCall,
     ) -> Result<wire::RelayedAnswer, Status> {
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         let (reply, answer) = oneshot::channel();
-        // Without a place the stream is ending. The caller waits for the reason, as all others do.
+        // Reserving fails only while the stream is closing. Register anyway, to receive the closing
+        // error like every other caller.
         let place = self.calls.reserve().await;
         self.callers.lock().as_mut().map_err(|status| status.clone())?.insert(number, reply);
         if let Ok(place) = place {
@@ -75,12 +80,13 @@ impl CallStream {
         match answer.await {
             Ok(answer) if answer.error.is_empty() => Ok(answer),
             Ok(answer) => Err(Status::unavailable(answer.error)),
-            Err(_) => Err(self.end().unwrap_or_else(|| Status::unavailable("no answer"))),
+            Err(_) => Err(self.end().unwrap_or_else(|| Status::unavailable("no response"))),
         }
     }
 }
 
-/// Whether somebody still waits for this call. If not, it is forgotten: its client may have gone on through another node.
+/// Returns whether the caller is still waiting for request `number`. A cancelled request is
+/// removed, because its client may have retried through another node.
 fn is_awaited(callers: &Callers, number: u64) -> bool {
     let Ok(callers) = &mut *callers.lock() else { return false };
     let is_awaited = callers.get(&number).is_some_and(|reply| !reply.is_closed());
@@ -90,13 +96,14 @@ fn is_awaited(callers: &Callers, number: u64) -> bool {
     is_awaited
 }
 
-/// Sends calls and hands each answer to its caller, until the stream ends.
+/// Sends requests and routes each response to its caller until the stream closes.
 async fn run(
     mut peer: Peer,
     mut waiting: mpsc::Receiver<wire::RelayedCall>,
     callers: &Arc<Callers>,
 ) -> Result<Infallible, Status> {
-    // Requests end with the answers. Otherwise the connection would keep accepting calls that nobody answers.
+    // Close the request stream together with the response stream. Otherwise the connection would
+    // keep accepting requests that never get a response.
     let (_open, closed) = oneshot::channel::<()>();
     let calls = futures::stream::poll_fn(move |context| waiting.poll_recv(context));
     let shared = callers.clone();
@@ -110,5 +117,5 @@ async fn run(
             let _ = reply.send(answer);
         }
     }
-    Err(Status::unavailable("the other node ended the stream of calls"))
+    Err(Status::unavailable("the peer closed the request stream"))
 }

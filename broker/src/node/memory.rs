@@ -1,9 +1,11 @@
-//! How many bytes of requests and answers a node holds.
+//! Memory budgets for buffered requests and responses.
 //!
-//! Requests beyond the limit are refused. Small ones have a reserve, so that heartbeats and
-//! acknowledgements still pass while large sends wait for a leader. A client that does not read its
-//! answers gets no more of them, before it can use up the memory of all others. Clients choose their ids, so one
-//! address gets no more than it leaves to all others, either, and shares that among its connections.
+//! Requests that exceed the budget are rejected. Small requests have a separate reserve, so that
+//! heartbeats and acknowledgements still pass while large sends wait for a leader.
+//!
+//! A client that does not read its responses gets no further responses, before it can exhaust the
+//! shared budget. Because clients choose their IDs, each source IP is also limited: it may use no
+//! more than it leaves free for other addresses, and its connections share that amount.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,42 +22,46 @@ use raftmq_listener::Requests;
 use crate::refusal::Limit;
 use crate::refusal::Refusal;
 
-/// Bytes of all requests that arrive, wait or are served.
+/// The budget for all requests that are being received, queued or handled.
 const REQUEST_BYTES_MAX: usize = 256 << 20;
-/// The same for one connection.
+/// The request budget of one connection.
 const CONNECTION_REQUEST_BYTES_MAX: usize = 64 << 20;
-/// Beyond both limits, for small requests.
+/// An additional reserve for small requests, beyond the node and connection budgets.
 const SMALL_REQUEST_BYTES_MAX: usize = 64 << 20;
-/// What a message that is to be stored takes beside its bytes.
+/// The memory overhead of a message that is being stored, in addition to its encoded size.
 pub(crate) const MESSAGE_BYTES: usize = 1 << 10;
-/// What a decoded request may take without being counted: each call takes more.
+/// The decoded size up to which a request is not charged, because the fixed cost of any request is
+/// higher.
 const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
-/// Bytes of all answers that were not sent completely. Each may be up to 7 MiB larger.
+/// The budget for all responses that are not fully sent. Each admitted response may overshoot it by
+/// up to 7 MiB.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
-/// The same for one client.
+/// The response budget of one client.
 const CLIENT_ANSWER_BYTES_MAX: usize = 32 << 20;
-/// Bytes of answers that may stay unread in the connections to the leader, because their clients have no room. All calls
-/// share these connections.
+/// The budget for response bytes left unread in the connections to the leader because their clients
+/// are over budget. All forwarded requests share these connections.
 pub(super) const UNREAD_BYTES_MAX: usize = 32 << 20;
-/// Answers of this size and less are not counted: their calls take more, and a connection has few at a time.
+/// The size up to which a response is not charged: its request costs more, and a connection has few
+/// requests in flight.
 const SMALL_ANSWER_BYTES: usize = 1 << 10;
 
-/// How often an answer that waits for room looks for it.
+/// The interval at which a blocked response polls for capacity.
 const LOOK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What a node holds.
+/// The request and response memory budgets of a node.
 #[derive(Debug)]
 pub(crate) struct Memory {
     requests: Arc<Requests>,
     answers: Mutex<Answers>,
-    /// Relayed requests whose answers lie unread in the connections to the leader.
+    /// The budget for forwarded requests whose responses are unread in the connections to the
+    /// leader.
     unread: Arc<Requests>,
 }
 
-/// Bytes of answers.
+/// The bytes currently charged for responses.
 #[derive(Debug, Default)]
 struct Answers {
-    /// By client id.
+    /// The usage per client ID.
     by_client: ByOwner<String>,
     all: HeldBytes,
 }
@@ -78,15 +84,16 @@ impl Memory {
         self.answers.lock().by_client.bytes
     }
 
-    /// A request that arrives over `connection`.
+    /// Starts accounting for a request that arrives on `connection`.
     pub(crate) fn request(&self, connection: Option<SocketAddr>) -> HeldRequest {
         self.requests.begin(connection)
     }
 
-    /// Counts what a request of the client at `address` takes beside its bytes, while the result is held.
+    /// Charges the decoding overhead of a request from `address` until the returned permit is
+    /// dropped. Returns `None` if the overhead is too small to charge.
     ///
     /// # Errors
-    /// There is no room for that.
+    /// Returns [`Limit::RequestBytes`] if the budget is exhausted.
     pub(crate) fn hold_decoded(
         &self,
         address: &str,
@@ -99,16 +106,16 @@ impl Memory {
         if held.add(bytes) { Ok(Some(held)) } else { Err(too_many_bytes()) }
     }
 
-    /// An answer that will be made, to a client at `address`, `host:port`.
+    /// Creates an empty permit for a response to the client at `address` (`host:port`).
     pub(crate) fn answer(self: &Arc<Self>, client_id: &str, address: &str) -> Arc<HeldAnswer> {
-        // Nodes that ask for themselves have none.
+        // Internal requests of a node have no address.
         let connection = address.parse().ok();
         let (client_id, bytes) = (client_id.to_owned(), AtomicUsize::new(0));
         Arc::new(HeldAnswer { memory: self.clone(), client_id, connection, bytes })
     }
 }
 
-/// An answer that was not sent completely.
+/// The memory charged for one response until it is fully sent. Dropping the permit releases it.
 #[derive(Debug)]
 pub(crate) struct HeldAnswer {
     memory: Arc<Memory>,
@@ -118,7 +125,7 @@ pub(crate) struct HeldAnswer {
 }
 
 impl HeldAnswer {
-    /// Whether the client may be given another answer.
+    /// Returns whether the budgets allow another response to this client.
     pub(crate) fn has_room(&self) -> bool {
         self.has_room_among(&self.memory.answers.lock())
     }
@@ -128,15 +135,17 @@ impl HeldAnswer {
             && all.is_fair(self.connection, ANSWER_BYTES_MAX - 1)
     }
 
-    /// Waits until [`Self::has_room`], and counts this many bytes from then on.
+    /// Waits until [`Self::has_room`] holds, then charges `bytes`.
     pub(crate) async fn until_held(&self, bytes: usize) {
         while !self.try_hold(bytes) {
             tokio::time::sleep(LOOK_INTERVAL).await;
         }
     }
 
-    /// The same for the first part of an answer from the leader. Meanwhile as many bytes of the rest stay unread in the
-    /// connection. Returns `false` at once if these would be too many: then the answer has to be given up.
+    /// Waits for capacity and charges `bytes` for the first chunk of a forwarded response. During
+    /// the wait, up to as many bytes stay unread in the connection to the leader. Returns `false`
+    /// immediately if that would exceed the unread budget; the caller must then abandon the
+    /// response.
     pub(crate) async fn until_relayed_held(&self, bytes: usize) -> bool {
         if self.try_hold(bytes) {
             return true;
@@ -149,9 +158,10 @@ impl HeldAnswer {
         may_wait
     }
 
-    /// Waits until there is room for the whole answer, and counts it from then on. `None`: it is small.
+    /// Waits for capacity and charges the complete response. Returns `None` if the response is too
+    /// small to charge.
     pub(crate) async fn counting(self: Arc<Self>, bytes: usize) -> Option<Arc<Self>> {
-        // What another node said, of which the answer was made.
+        // Release the charge for the forwarded response from which this response was built.
         self.hold(0);
         if bytes <= SMALL_ANSWER_BYTES {
             return None;
@@ -160,7 +170,7 @@ impl HeldAnswer {
         Some(self)
     }
 
-    /// Counts this many bytes for the answer if [`Self::has_room`]. Returns whether it did.
+    /// Charges `bytes` if [`Self::has_room`] holds, and returns whether it did.
     pub(crate) fn try_hold(&self, bytes: usize) -> bool {
         let mut answers = self.memory.answers.lock();
         let has_room = self.has_room_among(&answers);
@@ -170,14 +180,14 @@ impl HeldAnswer {
         has_room
     }
 
-    /// Counts this many bytes for the answer until it is dropped.
+    /// Sets the charge to `bytes`, regardless of the limits.
     pub(crate) fn hold(&self, bytes: usize) {
         if bytes != self.bytes.load(Ordering::Relaxed) {
             self.count(&mut self.memory.answers.lock(), bytes);
         }
     }
 
-    /// The same, but a small answer is not counted.
+    /// Sets the charge to `bytes`, or to zero for a small response.
     pub(crate) fn hold_unless_small(&self, bytes: usize) {
         self.hold(if bytes <= SMALL_ANSWER_BYTES { 0 } else { bytes });
     }
@@ -190,7 +200,8 @@ impl HeldAnswer {
 }
 
 impl HeldAnswer {
-    /// The answer itself. It is counted until it is sent: see [`raftmq_listener::hold_until_sent`].
+    /// Wraps `answer` in a gRPC response that holds this permit until it is sent. See
+    /// [`raftmq_listener::hold_until_sent`].
     pub(crate) fn with<T>(self: Arc<Self>, answer: T) -> tonic::Response<T> {
         let mut response = tonic::Response::new(answer);
         response.extensions_mut().insert(self);
@@ -204,12 +215,12 @@ impl Drop for HeldAnswer {
     }
 }
 
-/// Why a request is refused that finds no room.
+/// Returns the error for a request that exceeds the request budget.
 pub(crate) fn too_many_bytes() -> Refusal {
     Refusal::over_limit(Limit::RequestBytes)
 }
 
-/// Why a client gets no answer that has no [`HeldAnswer::has_room`].
+/// Returns the error for a client that has exhausted its response budget.
 pub(crate) fn too_many_answers() -> Refusal {
     Refusal::over_limit(Limit::Answers)
 }
@@ -222,7 +233,7 @@ mod tests {
     fn unread_answers_leave_room_for_a_neighbour_at_the_same_address() {
         let memory = Arc::new(Memory::default());
         let mut unread = Vec::new();
-        // Each takes answers of 2 MiB as long as it gets some.
+        // Each client accumulates unread 2 MiB responses until it runs out of capacity.
         for _ in 0..20 {
             for port in 1..13 {
                 let answer = memory.answer(&format!("lazy-{port}"), &format!("10.0.0.1:{port}"));
@@ -248,7 +259,7 @@ mod tests {
             |client_id: &str, address: &str| memory.answer(client_id, address).has_room();
         let mut held = vec![hold("a", "10.0.0.1:1")];
         assert!(!has_room("a", "10.0.0.2:1") && has_room("b", "10.0.0.1:1"));
-        // A client that calls itself something else each time.
+        // Simulate a client that uses a new ID for each request.
         held.extend(["b", "c", "d"].map(|client_id| hold(client_id, "10.0.0.1:2")));
         assert!(!has_room("e", "10.0.0.1:3") && has_room("e", "10.0.0.2:3"));
         held.extend(["e", "f"].map(|client_id| hold(client_id, "10.0.0.2:3")));

@@ -1,4 +1,15 @@
-//! What all parts of a node share.
+//! The shared context of a broker node: Raft handle, replicated state, client registry and limits.
+//!
+//! Every request handler and background task holds a clone of [`Node`]. Apart from the Raft handle
+//! and the replicated state, its components are local to the node and are lost on restart:
+//!
+//! - `clients` and `notices` track connected clients and push notifications to them.
+//! - `memory`, `room` and `rate` enforce the memory, disk and rate limits.
+//! - `peers`, `call_stream` and `neighbours` connect to other nodes, name servers and other broker
+//!   groups.
+//!
+//! The components synchronize internally, so any thread may use them. Async code must not block on
+//! the disk: it uses [`Node::reading`] or the async read methods.
 
 pub(crate) mod audit;
 pub(crate) mod call_stream;
@@ -60,15 +71,17 @@ use crate::state::SharedState;
 use crate::state::State;
 use crate::state::rules::Rules;
 
-/// Consumer groups without retries that RocketMQ's tools are shown: name servers keep a limited number of topics of all
-/// broker groups, and each of those has all consumer groups.
+/// The maximum number of placeholder retry topics in a route, which make consumer groups without
+/// retries visible to RocketMQ's tools. Name servers store a limited number of topics in total, and
+/// every broker group lists every consumer group.
 const WITHOUT_RETRIES_MAX: usize = 1000;
-/// A new leader waits for this long for nodes that have not said who is connected to them.
+/// The time that a new leader waits for the client lists of reachable nodes.
 pub(crate) const INTRODUCED_WITHIN: Duration = Duration::from_secs(5);
-/// The same for all nodes. Those that live have been heard of by then.
+/// The time that a new leader waits for the client lists of all nodes, including unreachable ones.
+/// Every live node has contacted the leader by then.
 const HEARD_WITHIN: Duration = Duration::from_millis(300);
 
-/// A broker node, as its parts see it. Cheap to clone.
+/// The context shared by all components of a broker node. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Node {
     pub(crate) config: Arc<Config>,
@@ -80,9 +93,10 @@ pub(crate) struct Node {
     pub(crate) lanes: Arc<Lanes>,
     pub(crate) pulls: Arc<WaitingPulls>,
     pub(crate) commits: Arc<PulledCommits>,
-    /// When this node last took too long to read messages for a pull, as a follower.
+    /// The last time that this node, as a follower, took too long to read messages for a pull.
     pub(crate) read_slowly_at: Arc<Mutex<Option<tokio::time::Instant>>>,
-    /// Hashes of the content of copies that are being stored, by topic id and message id (`produce::copies`).
+    /// The content hashes of message copies that are being stored, by topic ID and message ID. See
+    /// `produce::copies`.
     pub(crate) copies: Arc<Mutex<HashMap<(u32, String), u64>>>,
     pub(crate) rates: Arc<Rates>,
     pub(crate) traffic: Arc<Traffic>,
@@ -91,19 +105,19 @@ pub(crate) struct Node {
     pub(crate) memory: Arc<Memory>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) neighbours: Arc<Neighbours>,
-    /// Changes when topics or groups do.
+    /// Signals each change to a topic or consumer group.
     pub(crate) metadata: watch::Receiver<()>,
-    /// When the next timer is due, milliseconds since 1970; `u64::MAX` without one.
+    /// The due time of the next timer as Unix time in milliseconds, or `u64::MAX` if there is none.
     pub(crate) next_due: watch::Receiver<u64>,
-    /// Users, and what each may do, as this node has applied them.
+    /// The users and ACL policies that this node has applied.
     pub(crate) rules: watch::Receiver<Arc<Rules>>,
     pub(crate) refusals: Arc<Refusals>,
-    /// Cancelled when the node stops answering.
+    /// Cancelled when the node stops serving requests.
     pub(crate) stop: CancellationToken,
 }
 
 impl Node {
-    /// The term in which this node leads and serves, if it does.
+    /// Returns the current term if this node is the leader and ready to serve.
     pub(crate) fn leading_term(&self) -> Option<u64> {
         match *self.leadership.borrow() {
             Leadership::Local { term } => Some(term),
@@ -111,7 +125,7 @@ impl Node {
         }
     }
 
-    /// The labels that every series of this node has.
+    /// Returns the labels common to all metrics of this node.
     pub(crate) fn own_labels(&self) -> [(&'static str, String); 4] {
         [
             ("cluster", self.config.cluster.clone()),
@@ -121,12 +135,13 @@ impl Node {
         ]
     }
 
-    /// The same for the recorder of the process.
+    /// Returns the common labels in the form that the global `metrics` recorder expects.
     pub(crate) fn labels(&self) -> Vec<Label> {
         self.own_labels().into_iter().map(|(key, value)| Label::new(key, value)).collect()
     }
 
-    /// Records how long a request of a client took. Dashboards for RocketMQ select it by the labels of the node.
+    /// Records the latency of a client request, with the node labels that RocketMQ dashboards
+    /// select on.
     pub(crate) fn record_request(
         &self,
         protocol: &'static str,
@@ -144,20 +159,22 @@ impl Node {
             .record(took.as_secs_f64() * 1e3);
     }
 
-    /// The group with all its topics, for name servers. `None`: the node is shutting down.
+    /// Returns the route to register with name servers, including all topics, or `None` if the node
+    /// is shutting down.
     pub(crate) async fn route(&self) -> Option<GroupRoute> {
-        // To copy 100,000 topics takes long: not on a thread that serves clients.
+        // Copying 100,000 topics is too slow for a runtime worker thread.
         self.reading(Self::route_with_topics).await
     }
 
     fn route_with_topics(&self) -> GroupRoute {
-        // Its revision is read before the topics: a change meanwhile gives a higher one, and then all topics are sent
-        // again.
+        // Read the revision before the topics. A concurrent change then produces a higher revision,
+        // which causes all topics to be sent again.
         let route = self.route_without_topics();
-        // What has moved to another group is in the route of that one.
+        // A topic that has moved is listed in the route of its new broker group.
         let mut topics =
             self.state.in_topics(|topic| topic.is_here().then(|| route_topic(&topic.record)));
-        // RocketMQ's tools take the names of consumer groups from the topics for their retries, which many never need.
+        // RocketMQ's tools derive consumer group names from retry topics, so list a placeholder for
+        // each group that has no retry topic yet.
         let retries = self.state.in_groups(|group| names::retry_topic(&group.name));
         let mut missing = self.state.find_all(&retries, |state, name| {
             state.topic(name).is_none().then(|| to_be_created(name))
@@ -167,7 +184,7 @@ impl Node {
         GroupRoute { topics, without_topics: false, ..route }
     }
 
-    /// The group as clients see it, as far as this node knows.
+    /// Returns this node's view of the broker group's route, without the topics.
     pub(crate) fn route_without_topics(&self) -> GroupRoute {
         let (term, leader_id) = match &*self.leadership.borrow() {
             Leadership::Local { term } => (*term, self.config.node_id),
@@ -181,9 +198,10 @@ impl Node {
         let members = self.raft.members();
         let leader = members.iter().find(|member| member.node_id == leader_id);
         let leader_peer_address = leader.map_or_else(String::new, |it| it.peer_address.clone());
-        // Routes with fewer than two nodes that are heard list all, also a dead one.
+        // A route with fewer than two reachable nodes lists all nodes, even a dead one. A draining
+        // node is therefore hidden only if at least two other nodes remain.
         let staying = members.iter().filter(|it| it.voter && !it.silent && !it.draining).count();
-        // The others are still copying, or leave.
+        // Non-voters are still catching up or are leaving the group.
         let voters = members.into_iter().filter(|member| member.voter);
         let members = voters.map(|member| RouteMember {
             node_id: member.node_id,
@@ -213,39 +231,39 @@ impl Node {
         }
     }
 
-    /// The id of a topic.
+    /// Returns the ID of a topic.
     ///
     /// # Errors
-    /// It does not exist.
+    /// Returns [`Refusal::TopicNotFound`] if the topic does not exist.
     pub(crate) fn topic_id(&self, name: &str) -> Result<u32, Refusal> {
         let id = self.state.read().topic(name).map(|topic| topic.record.id);
         id.ok_or_else(|| Refusal::TopicNotFound(name.to_owned()))
     }
 
-    /// The id of a consumer group.
+    /// Returns the ID of a consumer group.
     ///
     /// # Errors
-    /// It does not exist.
+    /// Returns [`Refusal::GroupNotFound`] if the group does not exist.
     pub(crate) fn group_id(&self, name: &str) -> Result<u32, Refusal> {
         let id = self.state.read().group(name).map(|group| group.id);
         id.ok_or_else(|| Refusal::GroupNotFound(name.to_owned()))
     }
 
-    /// Ids of a consumer group with those of each topic that it consumes.
+    /// Returns a `(group_id, topic_id)` pair for each topic that a consumer group consumes.
     ///
     /// # Errors
-    /// It does not exist.
+    /// Returns [`Refusal::GroupNotFound`] if the group does not exist.
     pub(crate) fn consumed(&self, group: &str) -> Result<Vec<(u32, u32)>, Refusal> {
         let group_id = self.group_id(group)?;
         Ok(Vec::from_iter(self.state.read().consumptions.ids_of_group(group_id)))
     }
 
-    /// The consumer groups of a topic. Members that broadcast have no offsets here: their groups are known by what they
-    /// subscribe to, as far as this node knows.
+    /// Returns the consumer groups of a topic. Broadcasting consumers store no offsets on the
+    /// broker, so their groups are found through the subscriptions registered on this node.
     pub(crate) fn consumers(&self, topic: &str) -> BTreeSet<String> {
         let mut groups = BTreeSet::from_iter(self.clients.groups_of_topic(topic));
         let state = self.state.read();
-        // The members of a deleted one may still be there.
+        // The members of a deleted group may still be connected.
         groups.retain(|group| state.group(group).is_some());
         if let Some(topic) = state.topic(topic) {
             groups.extend(state.consumers(topic.record.id));
@@ -253,7 +271,8 @@ impl Node {
         groups
     }
 
-    /// Runs `work`, which may wait for the disk, on a thread for blocking calls. `None` when the node is shutting down.
+    /// Runs `work`, which may block on the disk, on a blocking thread. Returns `None` if the node
+    /// is shutting down.
     pub(crate) async fn reading<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> T + Send + 'static,
@@ -262,7 +281,7 @@ impl Node {
         task::spawn_blocking(move || work(&node)).await.ok()
     }
 
-    /// The index entry at `offset` of a queue. Waits for the disk without blocking a thread that serves clients.
+    /// Returns the index entry at `offset` of a queue, without blocking the async runtime.
     pub(crate) async fn index_entry(
         &self,
         topic_id: u32,
@@ -282,20 +301,20 @@ impl Node {
         }
     }
 
-    /// The message behind an index entry. May wait for the disk.
+    /// Reads the message that an index entry points to. May block on the disk.
     pub(crate) fn read(&self, entry: &IndexEntry) -> Result<Record, ReadError> {
         decode(self.raft.read_record(&entry.record())?)
     }
 
-    /// The same, without blocking a thread that serves clients.
+    /// Reads the message that an index entry points to, without blocking the async runtime.
     pub(crate) async fn read_one(&self, entry: &IndexEntry) -> Result<Record, ReadError> {
         let read = self.read_all([entry].into_iter()).await.pop();
-        // There is one for each entry.
+        // `read_all` returns one result per entry, so the fallback is never used.
         read.unwrap_or(Err(ReadError::Absent { index: entry.log_index }))
     }
 
-    /// The messages behind index entries, in their order. Waits for the disk without blocking a thread that
-    /// serves clients.
+    /// Reads the messages that the index entries point to, in order, without blocking the async
+    /// runtime.
     pub(crate) async fn read_all(
         &self,
         entries: impl Iterator<Item = &IndexEntry>,
@@ -303,7 +322,8 @@ impl Node {
         decode_all(self.raft.read_records(entries.map(IndexEntry::record).collect()).await)
     }
 
-    /// The same for records that `look_up` finds in the tables first, on the same thread.
+    /// Runs `look_up` on the state store and reads the records that it locates, both on the same
+    /// blocking thread.
     pub(crate) async fn look_up_all<T: Send + 'static>(
         &self,
         look_up: impl FnOnce(&StateStore) -> (T, Vec<RecordPlace>) + Send + 'static,
@@ -312,7 +332,8 @@ impl Node {
         (found, decode_all(records))
     }
 
-    /// Resolves with what `find` finds about topics and groups as this node has applied them.
+    /// Waits until `find` returns a value, re-evaluating it whenever this node applies a change to
+    /// a topic or consumer group.
     pub(crate) async fn until_applied<T>(&self, find: impl Fn(&State) -> Option<T>) -> T {
         let mut metadata = self.metadata.clone();
         loop {
@@ -325,7 +346,8 @@ impl Node {
         }
     }
 
-    /// Resolves with the term when this node leads and serves; never when the group has ended.
+    /// Waits until this node is the leader and ready to serve, and returns the term. Never
+    /// completes if Raft has stopped.
     pub(crate) async fn until_leading(&self) -> u64 {
         let mut leadership = self.leadership.clone();
         loop {
@@ -338,7 +360,8 @@ impl Node {
         }
     }
 
-    /// Resolves when a new leader has been told of all clients.
+    /// Waits until the other nodes have sent their client lists to this leader, or until the wait
+    /// times out. Fails if this node is not the leader.
     pub(crate) async fn until_introduced(&self) -> Result<(), Failure> {
         let term = self.leading_term().ok_or(Failure::Elsewhere(ProposeError::NotLeader))?;
         let others = |with_silent: bool| {
@@ -347,7 +370,8 @@ impl Node {
             Vec::from_iter(others.into_iter().map(|member| member.node_id))
         };
         let introduced = async {
-            // At first the leader may not have heard of all.
+            // A new leader may not know yet which nodes are reachable, so first wait briefly for
+            // all of them.
             self.clients.until_introduced(term, &others(true), HEARD_WITHIN).await;
             self.clients.until_introduced(term, &others(false), INTRODUCED_WITHIN).await;
         };
@@ -357,15 +381,15 @@ impl Node {
         }
     }
 
-    /// Resolves when `leading` changes or this node no longer leads in `term`.
+    /// Waits until this node is no longer the leader of `term`.
     pub(crate) async fn until_not_leading(&self, term: u64) {
         let mut leadership = self.leadership.clone();
-        // An error means that the group ended, and with it the leadership.
+        // An error means that Raft has stopped, which also ends the leadership.
         let _ = leadership.wait_for(|now| *now != Leadership::Local { term }).await;
     }
 }
 
-/// The message in a record that was read.
+/// Decodes a record that was read from the log.
 fn decode(record: Bytes) -> Result<Record, ReadError> {
     Record::decode(record).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error).into())
 }
@@ -374,7 +398,7 @@ fn decode_all(records: Vec<Result<Bytes, ReadError>>) -> Vec<Result<Record, Read
     records.into_iter().map(|record| record.and_then(decode)).collect()
 }
 
-/// A topic as it is listed in routes.
+/// Converts a topic record into its route entry.
 pub(crate) fn route_topic(record: &wire::TopicRecord) -> RouteTopic {
     RouteTopic {
         name: record.name.clone(),
@@ -403,7 +427,7 @@ mod tests {
         let topics = node.route().await.unwrap().topics.into_iter();
         let names = Vec::from_iter(topics.map(|topic| topic.name));
         assert_eq!(names, ["%RETRY%g"]);
-        // They must not take the room of topics.
+        // Placeholder retry topics must not crowd out real topics.
         let group =
             |id| (id, wire::GroupRecord { id, name: format!("g{id}"), ..Default::default() });
         node.state.write().groups.extend((2..2000).map(group));

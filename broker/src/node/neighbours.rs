@@ -1,4 +1,5 @@
-//! The other broker groups of the cluster, as name servers know them, and connections to their leaders.
+//! This node's view of the other broker groups in the cluster, as reported by name servers, and
+//! connections to their leaders.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,35 +18,38 @@ use super::peers::PEER_MESSAGE_BYTES_MAX;
 use super::peers::Peer;
 use super::peers::in_time;
 
-/// How long a name server may take.
+/// The timeout for a request to a name server.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the groups to which sends are passed on are not asked for again.
+/// The time to live of the cached broker group list that is used to forward sends.
 const KNOWN_FOR: Duration = Duration::from_secs(1);
-/// Longest wait for name servers to know of a new topic. Tools of RocketMQ wait 3 s for its creation.
+/// The maximum wait for a name server to list a new topic. RocketMQ's tools time out topic creation
+/// after 3 s.
 const LISTED_WITHIN: Duration = Duration::from_secs(2);
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
 type BrokerGroups = Arc<Vec<wire::BrokerGroup>>;
 
-/// What this node remembers of other groups.
+/// Node-local state about the other broker groups of the cluster.
 #[derive(Default)]
 pub(crate) struct Neighbours {
-    /// And since when.
+    /// The cached list of other broker groups and the time at which it was fetched.
     known: Mutex<Option<(Instant, BrokerGroups)>>,
-    /// Ids of topics that are about to move to another group: what is sent to them waits.
+    /// The IDs of topics that are being moved to another broker group. Sends to these topics wait.
     moving: watch::Sender<BTreeSet<u32>>,
-    /// The term in which this node has synced definitions as the leader, and when that expires unless it is renewed.
+    /// The term in which this node synced metadata as the leader, and the time at which that sync
+    /// expires unless it is renewed.
     synced: watch::Sender<Option<(u64, Instant)>>,
 }
 
-/// A topic is about to move as long as this is kept.
+/// A guard that marks a topic as moving to another broker group until it is dropped.
 pub(crate) struct Moving<'a> {
     neighbours: &'a Neighbours,
     topic_id: u32,
 }
 
 impl Neighbours {
-    /// Lets the leader of this term register routes and accept sends to shared topics for this long.
+    /// Records a metadata sync, which allows the leader of `term` to register routes and accept
+    /// sends to shared topics for `valid_for`.
     pub(crate) fn note_synced(&self, term: u64, valid_for: Duration) {
         self.synced.send_replace(Some((term, Instant::now() + valid_for)));
     }
@@ -67,8 +71,9 @@ impl Drop for Moving<'_> {
 }
 
 impl Node {
-    /// Whether this leader has synced definitions with the other broker groups (`background::definitions`), or has given up
-    /// waiting for them. A group without name servers has nobody to sync with.
+    /// Returns whether this leader has synced metadata with the other broker groups
+    /// (`background::definitions`) or has timed out waiting for them. Always `true` without name
+    /// servers, because no other group can be discovered.
     pub(crate) fn is_synced(&self) -> bool {
         if self.config.name_servers.is_empty() {
             return true;
@@ -79,7 +84,8 @@ impl Node {
         })
     }
 
-    /// Waits until [`Self::is_synced`]. Returns `false` if this node stops leading first.
+    /// Waits until [`Self::is_synced`] holds. Returns `false` if this node loses leadership or
+    /// stops first.
     pub(crate) async fn until_synced(&self) -> bool {
         let mut synced = self.neighbours.synced.subscribe();
         while !self.is_synced() {
@@ -93,8 +99,9 @@ impl Node {
         true
     }
 
-    /// Asks all name servers at once for the groups of the cluster, so that one that hangs delays nothing. Returns the first
-    /// response with a group and a cluster id, or else the best one. `None`: no name server responds.
+    /// Queries all name servers concurrently for the broker groups of the cluster, so that a hung
+    /// name server causes no delay. Returns the first response with both a group and a cluster ID,
+    /// otherwise the most complete response, or `None` if no name server responds.
     pub(crate) async fn survey(&self) -> Option<wire::ListClusterResponse> {
         let mut responses = FuturesUnordered::new();
         for address in &self.config.name_servers {
@@ -114,8 +121,9 @@ impl Node {
         best
     }
 
-    /// Proposes an id for a cluster that has none, and returns the one that wins. All groups ask the name servers in the same
-    /// order, so the same one decides. 0: no name server responds.
+    /// Proposes an ID for a cluster that has none and returns the winning ID, or 0 if no name
+    /// server responds. All broker groups try the name servers in sorted order, so the same name
+    /// server decides.
     pub(crate) async fn propose_cluster_id(&self, proposed_cluster_id: u64) -> u64 {
         let asked = wire::ListClusterRequest { proposed_cluster_id, ..Default::default() };
         let mut addresses = self.config.name_servers.clone();
@@ -128,8 +136,8 @@ impl Node {
         0
     }
 
-    /// Asks one name server about the cluster of this group, and leaves out groups whose data belongs to another cluster.
-    /// `None`: it does not respond.
+    /// Queries one name server for this cluster and omits groups whose data belongs to another
+    /// cluster. Returns `None` if the request fails.
     async fn list_cluster(
         &self,
         address: &str,
@@ -144,17 +152,19 @@ impl Node {
         Some(listed)
     }
 
-    /// Whether this group works with other broker groups. Without certificates, any process could register with a name server
-    /// as a broker group.
+    /// Returns whether this broker group may cooperate with other groups. With access control
+    /// enabled this requires mutual TLS, because otherwise any process could register with a name
+    /// server as a broker group.
     pub(crate) fn trusts_broker_groups(&self) -> bool {
         !self.config.require_auth || self.config.knows_nodes()
     }
 
-    /// The other groups of the cluster for which this holds, as the first name server that answers knows them. None, if no
-    /// one answers: the registrar tells that.
+    /// Returns the other broker groups that match `asked`, according to the first name server with
+    /// a usable response. The list is empty if no name server responds; the registrar reports that
+    /// condition.
     ///
     /// # Errors
-    /// There are some, and they cannot be trusted.
+    /// Fails if other groups exist but [`Self::trusts_broker_groups`] is `false`.
     pub(crate) async fn other_broker_groups(
         &self,
         asked: wire::ListClusterRequest,
@@ -162,15 +172,18 @@ impl Node {
         self.broker_groups(asked).await.map(|(_, others)| others)
     }
 
-    /// The other groups that follow what this one changes. None unless name servers list this group, with one of its members
-    /// as the leader: otherwise a test broker that uses the name of a group could delete topics of the whole cluster.
+    /// Returns the broker groups that receive this group's metadata changes.
+    ///
+    /// The list is empty unless the name server lists this group with one of its members as the
+    /// leader. Otherwise a test broker that reuses a group name could delete topics across the
+    /// whole cluster.
     ///
     /// # Errors
     /// See [`Self::other_broker_groups`].
     pub(crate) async fn following_broker_groups(&self) -> Result<Vec<wire::BrokerGroup>, String> {
         let (own, others) = self.broker_groups(Default::default()).await?;
         let is_own = |own: wire::BrokerGroup| {
-            // The id alone may be that of a copy.
+            // The group ID is not enough, because a copy of the group has the same ID.
             let mut members = self.raft.members().into_iter();
             own.group_id == self.raft.broker_group_id()
                 && members.any(|member| member.peer_address == own.leader_peer_address)
@@ -178,7 +191,7 @@ impl Node {
         Ok(if own.is_some_and(is_own) { others } else { Vec::new() })
     }
 
-    /// The group with the name of this one, and the others.
+    /// Returns the registered group with this group's name, if any, and all other groups.
     async fn broker_groups(
         &self,
         asked: wire::ListClusterRequest,
@@ -188,14 +201,15 @@ impl Node {
             let broker_groups = listed.groups.into_iter();
             let (mut own, others): (Vec<_>, Vec<_>) =
                 broker_groups.partition(|it| it.name == self.config.broker_group);
-            // One that has just started knows this group at the most, and another one may know who has a topic. That no
-            // group has news is what is usual.
+            // Try the next name server if this response may be incomplete: a freshly started name
+            // server lists at most this group, and another name server may know the owner of an
+            // ordered topic. An empty response to a query for newer metadata (`unlike`) is normal.
             let is_enough = !own.is_empty() && asked.ordered_topic.is_empty();
             if others.is_empty() && !is_enough && asked.unlike.is_none() {
                 continue;
             }
             if !others.is_empty() && !self.trusts_broker_groups() {
-                let text = "with require_auth, broker groups work together only if there is tls_ca";
+                let text = "with require_auth, communication between broker groups requires tls_ca";
                 return Err(text.to_owned());
             }
             return Ok((own.pop(), others));
@@ -203,8 +217,9 @@ impl Node {
         Ok((None, Vec::new()))
     }
 
-    /// Waits until a name server knows that this group has an ordered topic: tools of RocketMQ create it in one group after the
-    /// other, and the next one asks there.
+    /// Waits until a name server lists this group as the owner of an ordered topic. RocketMQ's
+    /// tools create a topic in one broker group after another, and the next group checks the name
+    /// server for an existing owner.
     pub(crate) async fn until_listed(&self, ordered_topic: &str) {
         let asked = wire::ListClusterRequest {
             cluster: self.config.cluster.clone(),
@@ -226,12 +241,12 @@ impl Node {
             }
         });
         if !self.config.name_servers.is_empty() {
-            // Without name servers, nobody finds another group.
+            // The wait is pointless without name servers, because no other group can be discovered.
             let _late = tokio::time::timeout(LISTED_WITHIN, listed).await;
         }
     }
 
-    /// The leader of another group.
+    /// Returns a client for the leader of another broker group.
     pub(crate) async fn leader_of(&self, broker_group_id: u64) -> Result<Peer, String> {
         let known = self.neighbours.known.lock().clone();
         let broker_groups = match known.filter(|(since, _)| since.elapsed() < KNOWN_FOR) {
@@ -249,7 +264,8 @@ impl Node {
         Ok(RelayClient::new(leader).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX))
     }
 
-    /// Id of the group that stores what is sent to a topic, if it has moved there. Waits while it moves.
+    /// Returns the ID of the broker group that a topic has moved to, if any. Waits while a move is
+    /// in progress.
     pub(crate) async fn moved_to(&self, topic: &str) -> Option<u64> {
         let look = || {
             let state = self.state.read();
@@ -258,7 +274,7 @@ impl Node {
         let (topic_id, mut broker_group_id) = look()?;
         if self.neighbours.moving.borrow().contains(&topic_id) {
             let mut moving = self.neighbours.moving.subscribe();
-            // The sender is there as long as this node.
+            // This cannot fail, because the sender lives as long as the node.
             let _ = moving.wait_for(|topics| !topics.contains(&topic_id)).await;
             broker_group_id = look()?.1;
         }
@@ -288,7 +304,7 @@ mod tests {
     use crate::service::operator::Source;
     use crate::state::command::Command;
 
-    /// A name server that knows these groups, each time the next ones.
+    /// A mock name server that responds to each request with the next list of broker groups.
     struct Knows(Mutex<VecDeque<Vec<wire::BrokerGroup>>>);
 
     #[tonic::async_trait]
@@ -342,12 +358,12 @@ mod tests {
     #[tokio::test]
     async fn a_node_that_hangs_is_said_not_to_answer() {
         let (node, _raft, _directory) = assemble_alone().await;
-        // It takes connections, and nobody reads them.
+        // The socket accepts connections but never reads from them.
         let hangs = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = hangs.local_addr().unwrap().to_string();
         for _ in 0..5 {
             let status = node.peer_status(&address, Duration::from_millis(20)).await;
-            assert_eq!(status.unwrap_err(), "no answer within 20 ms");
+            assert_eq!(status.unwrap_err(), "no response within 20 ms");
         }
     }
 
@@ -366,7 +382,7 @@ mod tests {
         describe.metadata_mut().insert(BROKER_GROUP_HEADER, "broker-b".parse().unwrap());
         let refused = node.describe_topic(describe).await.unwrap_err();
         assert!(refused.message().starts_with("broker group broker-b: "), "{refused}");
-        // Nobody can relay this one, so the operator's command tries its next address.
+        // This request cannot be forwarded, so `Unavailable` makes the CLI try its next address.
         let mut show = Request::new(wire::ListSettingsRequest::default());
         show.metadata_mut().insert(BROKER_GROUP_HEADER, "broker-b".parse().unwrap());
         assert_eq!(node.list_settings(show).await.unwrap_err().code(), Code::Unavailable);
@@ -414,7 +430,7 @@ mod tests {
             leader_peer_address,
             ..Default::default()
         };
-        // The first question is which group has the topic.
+        // The first name server request looks up the owner of the topic.
         let name_servers = vec![serve(vec![vec![], vec![other]]).await];
         let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
         let node = Node { config, ..node };
@@ -436,7 +452,7 @@ mod tests {
         let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
         let node = Node { config, ..node };
         node.until_listed("t").await;
-        // It has asked twice.
+        // The wait consumed the first two responses.
         assert_eq!(node.other_broker_groups(Default::default()).await, Ok(vec![other]));
     }
 
@@ -444,7 +460,7 @@ mod tests {
     async fn a_leader_is_synced_only_in_its_term_and_while_that_is_renewed() {
         let (node, raft, _directory) = assemble_alone().await;
         let term = node.until_leading().await;
-        assert!(node.is_synced(), "it has no name servers");
+        assert!(node.is_synced(), "a group without name servers is always synced");
         let name_servers = vec![serve(Vec::new()).await];
         let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
         let node = Node { config, ..node };

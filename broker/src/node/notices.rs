@@ -1,4 +1,5 @@
-//! Notices that a broker pushes to clients, wherever they are connected.
+//! Notifications that the broker pushes to clients, through a peer if the client is connected to
+//! another node.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -15,27 +16,28 @@ use super::peers::Peer;
 use super::peers::in_time;
 use crate::log::Record;
 
-/// How long another node may take to find a client.
+/// The timeout for a peer to pass a notification to one of its clients.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Something that a client is to know. Each protocol has its own form of it.
+/// A notification for a client. Each protocol encodes it in its wire format.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Notice {
-    /// Say how this transaction ended.
+    /// A transaction check: the producer must report whether the transaction was committed.
     CheckTransaction { transaction_id: String, message: Box<Record> },
-    /// This lite topic is another client's now: do not ask for it again.
+    /// Another client has taken over the named lite topic, so the recipient must not request it
+    /// again.
     LiteTopicTaken(String),
-    /// The members of this consumer group, or what they read, have changed.
+    /// The members or subscriptions of the named consumer group have changed.
     MembersChanged(String),
-    /// The group resumes at other offsets: queue ids of the topic, each with its offset.
+    /// The offsets of a consumer group were reset. `offsets` holds `(queue_id, offset)` pairs.
     OffsetsReset { group: String, topic: String, offsets: Vec<(u32, u64)> },
-    /// A request that the client is to answer with this number.
+    /// A request to the client, whose response must carry `number` as its correlation ID.
     Question { number: i32, question: Question },
-    /// The answer to a request that the client sent as a message.
+    /// The reply message of a request-reply exchange that the client started.
     Reply { reply: Box<Record>, sent_ms: u64 },
 }
 
-/// What operators want to know from a classic client, as its protocol has it.
+/// An admin request to a remoting client, in the form of a remoting command.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Question {
     pub(crate) code: i32,
@@ -43,17 +45,17 @@ pub(crate) struct Question {
     pub(crate) body: Vec<u8>,
 }
 
-/// What the client says.
+/// A remoting client's response to a [`Question`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ClientAnswer {
     pub(crate) code: i32,
     pub(crate) remark: String,
-    /// JSON.
+    /// The response body, in JSON.
     pub(crate) body: String,
 }
 
 impl Notice {
-    /// What it takes in memory while it waits for its client.
+    /// Returns the approximate memory usage of the notification while it is queued.
     pub(super) fn bytes(&self) -> usize {
         match self {
             Self::CheckTransaction { message, .. } => message.bytes().len(),
@@ -67,20 +69,20 @@ impl Notice {
     }
 }
 
-/// Whom it is for.
+/// The recipient of a notification.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Recipient {
-    /// The client with this id.
+    /// The client with the given ID.
     Client(String),
-    /// Any gRPC client that sends to this topic.
+    /// Any gRPC client that publishes to the given topic.
     ProducerOf(String),
-    /// Any classic client with a producer in this group.
+    /// Any remoting client in the given producer group.
     ProducerIn(String),
 }
 
 impl Node {
-    /// Gives a notice to its recipient; whether there is one. Asks the other nodes, one after the other, when it is
-    /// not connected to this one.
+    /// Sends a notification to its recipient and returns whether one was found. Tries each peer in
+    /// sequence if the recipient is not connected to this node.
     pub(crate) async fn notify(&self, recipient: &Recipient, notice: &Notice) -> bool {
         if self.notify_here(recipient, notice) {
             return true;
@@ -91,14 +93,15 @@ impl Node {
             match peer.notify(in_time(ASK_TIMEOUT, notice.clone())).await {
                 Ok(answer) if answer.get_ref().told => return true,
                 Ok(_) => (),
-                Err(status) => tracing::debug!(%status, node_id, "could not ask for a client"),
+                Err(status) => tracing::debug!(%status, node_id, "failed to forward notification"),
             }
         }
         false
     }
 
-    /// Gives a notice to its recipient; whether it is connected to this node and had room. Only who may send to a topic
-    /// is asked about its transactions.
+    /// Queues a notification for a recipient on this node. Returns `false` if no recipient is
+    /// connected or has capacity. Transaction checks go only to clients that are authorized to
+    /// publish to the topic.
     pub(crate) fn notify_here(&self, recipient: &Recipient, notice: &Notice) -> bool {
         self.clients.notify(recipient, notice, |client| match notice {
             Notice::CheckTransaction { message, .. } => {
@@ -108,7 +111,8 @@ impl Node {
         })
     }
 
-    /// Asks a classic client something, wherever it is connected. `None`: it is nowhere, or does not answer.
+    /// Sends an admin request to a remoting client on any node. Returns `None` if the client is not
+    /// connected or does not respond.
     pub(crate) async fn ask(&self, client_id: &str, question: &Question) -> Option<ClientAnswer> {
         if let Some(answer) = self.clients.ask(client_id, question.clone()).await {
             return Some(answer);
@@ -123,13 +127,13 @@ impl Node {
                     return rmp_serde::from_slice(&answer.into_inner().answer).ok();
                 }
                 Ok(_) => (),
-                Err(status) => tracing::debug!(%status, node_id, "could not ask for a client"),
+                Err(status) => tracing::debug!(%status, node_id, "failed to forward client query"),
             }
         }
         None
     }
 
-    /// Tells the members of consumer groups, on all nodes, that their groups have changed.
+    /// Notifies the members of `groups`, on all nodes, that their group has changed.
     pub(crate) async fn notify_members(&self, groups: BTreeSet<String>) {
         self.clients.notify_members(&groups);
         let changed = wire::ChangedGroups { groups: groups.into_iter().collect() };
@@ -137,21 +141,22 @@ impl Node {
             let changed = in_time(ASK_TIMEOUT, changed.clone());
             async move {
                 if let Err(status) = peer.notify_members(changed).await {
-                    tracing::debug!(%status, node_id, "could not tell members that their group changed");
+                    tracing::debug!(%status, node_id, "failed to forward a consumer group change");
                 }
             }
         });
         futures::future::join_all(told).await;
     }
 
-    /// The other nodes of the group, in the order in which they are asked.
+    /// Returns clients for the other nodes of the broker group, reachable nodes first.
     fn others(&self) -> impl Iterator<Item = (u64, Peer)> {
         let others = others_of(self.config.node_id, self.raft.members()).into_iter();
         others.filter_map(|it| Some((it.node_id, self.peer(&it.peer_address)?)))
     }
 }
 
-/// Silent ones come last: a node that does not answer must not delay notices to the other nodes' clients.
+/// Returns all members except `node_id`. Unreachable nodes come last, so that they do not delay
+/// notifications to the clients of healthy nodes.
 fn others_of(node_id: u64, mut members: Vec<MemberInfo>) -> Vec<MemberInfo> {
     members.retain(|it| it.node_id != node_id);
     members.sort_by_key(|it| it.silent);
@@ -202,13 +207,13 @@ mod tests {
         let message = Box::new(Record::new(message));
         let check = Notice::CheckTransaction { transaction_id: "1".to_owned(), message };
         let producer = Recipient::ProducerIn("g".to_owned());
-        // Each time it would be the turn of another one.
+        // Notify twice, because round-robin selection would otherwise pick each producer once.
         for _ in 0..2 {
             assert!(node.notify(&producer, &check).await);
             assert!(own.try_recv().is_ok() && foreign.try_recv().is_err());
         }
         node.clients.remove("app");
-        assert!(!node.notify(&producer, &check).await, "there is nobody to ask");
+        assert!(!node.notify(&producer, &check).await, "no authorized producer remains");
         raft.shutdown().await;
     }
 }

@@ -1,7 +1,6 @@
-//! Connections to the other nodes of the group, for what they do for each other's clients and operators; and to name
-//! servers.
+//! Pooled gRPC connections to peers, for forwarded client and admin requests, and to name servers.
 //!
-//! Not here: Raft, which has connections of its own (`raft-store`).
+//! Raft replication uses separate connections (see `raft-store`).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,46 +26,47 @@ use super::Node;
 use super::call_stream::CallStream;
 use super::memory::UNREAD_BYTES_MAX;
 
-/// Says with each request for which group it is: an address may have changed hands.
+/// The header that names the target broker group of a request, because an address may have been
+/// reassigned to a node of another group.
 const BROKER_GROUP_ID: &str = "raftmq-group";
-/// Connections to each node: one would make all requests share one TCP stream.
+/// The number of connections per node, so that requests do not all share one TCP stream.
 const CHANNELS: usize = 2;
-/// Bytes of a message between nodes: a send of 16 MiB, and what stands around it.
+/// The maximum size of a message between nodes: a 16 MiB send request plus its envelope.
 pub(crate) const PEER_MESSAGE_BYTES_MAX: usize = 18 << 20;
 
-/// Another node of the group.
+/// A client for the forwarding service of another node.
 pub(crate) type Peer = RelayClient<ToBrokerGroup>;
-/// A connection that says for which group its requests are.
+/// A channel that tags each request with the ID of the target broker group.
 pub(crate) type ToBrokerGroup = InterceptedService<Channel, ForBrokerGroup>;
 
-/// A request that has to be answered within this time.
+/// Wraps `message` in a gRPC request with the given timeout.
 pub(crate) fn in_time<T>(limit: Duration, message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(limit);
     request
 }
 
-/// Connections by peer address.
+/// The connection pool, keyed by peer address.
 #[derive(Default)]
 pub(crate) struct Peers {
     channels: Mutex<HashMap<String, Channels>>,
     call_streams: Mutex<HashMap<String, Arc<CallStream>>>,
 }
 
-/// Connections to one node, used in turn.
+/// The connections to one node, used round-robin.
 struct Channels {
     made: Vec<Channel>,
     next: usize,
 }
 
 impl Node {
-    /// The node with this peer address. `None`: the address is invalid.
+    /// Returns a forwarding client for the peer at `address`, or `None` if the address is invalid.
     pub(crate) fn peer(&self, address: &str) -> Option<Peer> {
         let client = RelayClient::new(self.to_peer(address)?);
         Some(client.max_decoding_message_size(PEER_MESSAGE_BYTES_MAX))
     }
 
-    /// The stream of small calls to that node; a new one if the last has ended.
+    /// Returns the shared request stream to the peer at `address`, reopening it if it has closed.
     pub(crate) fn call_stream(&self, address: &str) -> Option<Arc<CallStream>> {
         let mut streams = self.peers.call_streams.lock();
         if streams.get(address).is_none_or(|stream| stream.end().is_some()) {
@@ -75,17 +75,18 @@ impl Node {
         streams.get(address).cloned()
     }
 
-    /// The connection to that node, for other services.
+    /// Returns a channel to the peer at `address`, for use with any gRPC service.
     pub(crate) fn to_peer(&self, address: &str) -> Option<ToBrokerGroup> {
         let own = ForBrokerGroup::new(self.raft.broker_group_id());
         Some(InterceptedService::new(self.peers.channel(address)?, own))
     }
 
-    /// What the node at this peer address says about itself. It is asked again and again, so the connection is kept: a new
-    /// one takes several round trips, and with TLS more processor time than the answer.
+    /// Fetches the status of the peer at `address`. The status is polled repeatedly, so this uses a
+    /// pooled connection: a new one costs several round trips and, with TLS, more CPU time than the
+    /// request.
     ///
     /// # Errors
-    /// Why it does not say it within `timeout`.
+    /// Returns an error if the peer is unreachable or does not respond within `timeout`.
     pub(crate) async fn peer_status(
         &self,
         address: &str,
@@ -97,26 +98,26 @@ impl Node {
         let request = in_time(timeout, wire::NodeStatusRequest {});
         match tokio::time::timeout(timeout, client.node_status(request)).await {
             Ok(Ok(status)) => Ok(status.into_inner()),
-            // The connection knows the limit, too, and may be the first to notice.
+            // The channel enforces the same timeout and reports `Cancelled` if it fires first.
             Ok(Err(refusal)) if refusal.code() != Code::Cancelled => {
                 Err(format!("{:?}: {}", refusal.code(), refusal.message()))
             }
-            Ok(Err(_)) | Err(_) => Err(format!("no answer within {} ms", timeout.as_millis())),
+            Ok(Err(_)) | Err(_) => Err(format!("no response within {} ms", timeout.as_millis())),
         }
     }
 
-    /// The leader of another group of the cluster.
+    /// Returns a channel to the leader of another broker group.
     pub(crate) fn to_leader(&self, broker_group: &wire::BrokerGroup) -> Option<ToBrokerGroup> {
         let channel = self.peers.channel(&broker_group.leader_peer_address)?;
         Some(InterceptedService::new(channel, ForBrokerGroup::new(broker_group.group_id)))
     }
 
-    /// The connection to a name server, which is asked what clients ask.
+    /// Returns a channel to a name server, for requests of the client API.
     pub(crate) fn name_server(&self, address: &str) -> Option<Channel> {
         self.peers.channel(address)
     }
 
-    /// The same for what only brokers ask.
+    /// Returns a client for the broker-facing service of a name server.
     pub(crate) fn registry(&self, address: &str) -> Option<NameServerClient<Channel>> {
         Some(NameServerClient::new(self.peers.channel(address)?))
     }
@@ -132,8 +133,9 @@ impl Peers {
                 .tcp_nodelay(true)
                 .http2_keep_alive_interval(Duration::from_secs(2))
                 .keep_alive_timeout(Duration::from_secs(2))
-                // Calls share the window of their connection. Answers that this node has no memory for fill at most half of it:
-                // the leader keeps the rest of each, and their number is limited.
+                // Requests share the connection's flow control window. Responses that this node has
+                // no memory for fill at most half of it, because their number is limited and the
+                // leader buffers the rest of each.
                 .initial_stream_window_size(256 << 10)
                 .initial_connection_window_size(2 * UNREAD_BYTES_MAX as u32);
             let connect = || net::connect_checked(&endpoint);
@@ -146,14 +148,14 @@ impl Peers {
     }
 }
 
-/// Marks requests as those of a group.
+/// A client interceptor that tags requests with the ID of the target broker group.
 #[derive(Clone)]
 pub(crate) struct ForBrokerGroup(MetadataValue<Ascii>);
 
 impl ForBrokerGroup {
     fn new(broker_group_id: u64) -> Self {
         let value = format!("{broker_group_id:016x}");
-        // Hexadecimal digits always are a value.
+        // Hexadecimal digits are always a valid header value.
         Self(value.parse().unwrap_or(MetadataValue::from_static("")))
     }
 }
@@ -165,11 +167,12 @@ impl Interceptor for ForBrokerGroup {
     }
 }
 
-/// Refuses requests that are not for the group of this node.
+/// A server interceptor that rejects requests addressed to a different broker group.
 #[derive(Clone)]
 pub(crate) struct OnlyOwnBrokerGroup {
     pub(crate) node: Node,
-    /// Whether the connections of the others stay when the port is full.
+    /// Whether the caller's connection is protected from eviction when the port is at its
+    /// connection limit.
     pub(crate) keeps_connections: bool,
 }
 
@@ -184,7 +187,7 @@ impl Interceptor for OnlyOwnBrokerGroup {
                 }
                 Ok(request)
             }
-            other => Err(Status::unavailable(format!("for broker group {other:?}, not this one"))),
+            other => Err(Status::unavailable(format!("misdirected request for group {other:?}"))),
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Pulls that wait for messages, and the offsets that pulls commit.
+//! Wake-ups for long-polling pulls, and a buffer for the offset commits that pull requests carry.
 //!
-//! Not here: reading messages (`consume::pull`), and receives, which wait in their lanes.
+//! `consume::pull` reads the messages. Pop receives wait in their dispatcher instead.
 
 use std::collections::BTreeMap;
 use std::collections::HashMap;
@@ -9,12 +9,12 @@ use std::sync::Arc;
 use raftmq_env::sync::Mutex;
 use tokio::sync::Notify;
 
-/// Pulls that wait for messages, by topic id and queue id.
+/// The wake-up signals of long-polling pulls, by `(topic_id, queue_id)`.
 #[derive(Debug, Default)]
 pub(crate) struct WaitingPulls(Mutex<HashMap<(u32, u32), Arc<Notify>>>);
 
 impl WaitingPulls {
-    /// Wakes all that wait at one of these queues.
+    /// Wakes all pulls that are waiting on any of `queues`.
     pub(crate) fn wake(&self, queues: &[(u32, u32)]) {
         let waiting = self.0.lock();
         if !waiting.is_empty() {
@@ -22,41 +22,41 @@ impl WaitingPulls {
         }
     }
 
-    /// Waits at a queue, while the result is held.
+    /// Registers a waiter on `queue` until the returned guard is dropped.
     pub(crate) fn at(self: &Arc<Self>, queue: (u32, u32)) -> WaitingPull {
         let arrived = self.0.lock().entry(queue).or_default().clone();
         WaitingPull { all: self.clone(), queue, arrived }
     }
 }
 
-/// A place in [`WaitingPulls`] while it is held.
+/// A registration in [`WaitingPulls`], removed on drop.
 pub(crate) struct WaitingPull {
     all: Arc<WaitingPulls>,
     queue: (u32, u32),
-    /// Wakes it.
+    /// Notified when messages arrive in the queue.
     pub(crate) arrived: Arc<Notify>,
 }
 
 impl Drop for WaitingPull {
     fn drop(&mut self) {
         let mut waiting = self.all.0.lock();
-        // This one and that of the map.
+        // The last waiter removes the entry: only this guard and the map hold a reference.
         if Arc::strong_count(&self.arrived) == 2 {
             waiting.remove(&self.queue);
         }
     }
 }
 
-/// Offsets that came with pulls and are not in the log yet, by the ids of group and topic.
+/// Offset commits from pull requests that are not in the log yet, by `(group_id, topic_id)`.
 #[derive(Debug, Default)]
 pub(crate) struct PulledCommits(Mutex<BTreeMap<(u32, u32), Noted>>);
 
-/// Those of one group in one topic.
+/// The pending offset commits of one consumer group in one topic.
 #[derive(Debug, Default)]
 pub(crate) struct Noted {
-    /// The last reset of the group before them.
+    /// The group's most recent offset reset when these commits were recorded.
     pub(crate) reset_at: u64,
-    /// By queue id.
+    /// The offsets to commit, by queue ID.
     pub(crate) offsets: BTreeMap<u32, u64>,
 }
 
@@ -70,7 +70,7 @@ impl PulledCommits {
         noted.offsets.insert(queue_id, offset);
     }
 
-    /// Forgets that of one queue.
+    /// Discards the pending commit of one queue.
     pub(crate) fn forget(&self, ids: (u32, u32), queue_id: u32) {
         if let Some(noted) = self.0.lock().get_mut(&ids) {
             noted.offsets.remove(&queue_id);

@@ -1,13 +1,13 @@
-//! Rate limits of topics and consumer groups, kept by the leader.
+//! Token bucket rate limits for topics and consumer groups, enforced by the leader.
 //!
-//! A limit is part of the topic or group and so replicated; how much of it is used is known to the
-//! leader alone. A new leader begins with nothing used, which may cost one burst.
+//! A limit is replicated as part of its topic or group, but the buckets exist only on the leader. A
+//! new leader starts with full buckets, which may allow one extra burst.
 //!
-//! Each limit is a token bucket: it fills at the limit and holds one second's worth. A request that
-//! wants more than a full bucket is taken when the bucket is full, and the bucket owes the rest: a
-//! batch is stored all or none, and may be larger than the limit.
+//! Each bucket refills at the configured rate and holds one second's worth of tokens. A batch is
+//! stored atomically and may exceed that capacity, so an oversized batch is admitted when the
+//! bucket is full and leaves the bucket in debt.
 //!
-//! Not here: what a refused request is answered (`send`), how a receive waits (`receive`).
+//! `produce::send` rejects throttled sends, and `consume::receive` delays throttled receives.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -15,10 +15,11 @@ use std::time::Duration;
 use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
 
-/// Buckets kept before full ones, which are like new, are looked for and dropped.
+/// The bucket count at which full buckets are first evicted. A full bucket is equivalent to a new
+/// one.
 const BUCKETS_SWEPT_AT: usize = 1024;
 
-/// The limits that are in use, by topic or group id.
+/// The token buckets for sends, by topic ID, and for receives, by consumer group ID.
 #[derive(Debug, Default)]
 pub struct Rates {
     sends: Mutex<Buckets>,
@@ -28,22 +29,24 @@ pub struct Rates {
 #[derive(Debug, Default)]
 struct Buckets {
     by_id: HashMap<u32, Bucket>,
-    /// Twice as many as were in use at the last sweep: otherwise each new one would look at all of them.
+    /// The bucket count that triggers the next sweep. It is twice the count after the last sweep,
+    /// so that not every insertion scans all buckets.
     swept_at: usize,
 }
 
-/// What is left of one limit.
+/// The token bucket of one topic or consumer group.
 #[derive(Clone, Copy, Debug)]
 struct Bucket {
-    /// Messages a second.
+    /// The refill rate in messages per second, which is also the capacity.
     rate_max: u32,
-    /// May be below zero: owed.
+    /// The available tokens. Negative after an oversized batch.
     tokens: f64,
     filled: Instant,
 }
 
 impl Rates {
-    /// Whether `count` messages may be sent to a topic now; they then count as sent.
+    /// Takes `count` tokens for a send to a topic and returns whether the send is allowed. A
+    /// `rate_max` of 0 means unlimited.
     pub(crate) fn send(&self, topic_id: u32, rate_max: u32, count: usize) -> bool {
         rate_max == 0 || {
             let (mut sends, now) = (self.sends.lock(), Instant::now());
@@ -51,11 +54,11 @@ impl Rates {
         }
     }
 
-    /// How many of `count` messages a group may receive now; they then count as received until
-    /// [`Self::received`] says otherwise.
+    /// Takes up to `count` tokens for a receive and returns the number taken. Use
+    /// [`Self::received`] to refund unused tokens.
     ///
     /// # Errors
-    /// None: after this time one may be.
+    /// Returns the time until the next token is available if the bucket is empty.
     pub(crate) fn receive(
         &self,
         group_id: u32,
@@ -69,7 +72,8 @@ impl Rates {
         receives.bucket(group_id, rate_max, now).take_some(count)
     }
 
-    /// Of the `allowed` messages of a receive, `count` were received.
+    /// Refunds the unused tokens of a receive that was granted `allowed` messages and delivered
+    /// `count`.
     pub(crate) fn received(&self, group_id: u32, rate_max: u32, allowed: usize, count: usize) {
         if rate_max != 0 && allowed != count {
             let (mut receives, now) = (self.receives.lock(), Instant::now());
@@ -79,7 +83,7 @@ impl Rates {
 }
 
 impl Buckets {
-    /// The bucket of `id`, filled up to `now`.
+    /// Returns the bucket for `id`, refilled up to `now`.
     fn bucket(&mut self, id: u32, rate_max: u32, now: Instant) -> &mut Bucket {
         let swept_at = self.swept_at.max(BUCKETS_SWEPT_AT);
         if self.by_id.len() >= swept_at && !self.by_id.contains_key(&id) {
@@ -136,16 +140,16 @@ mod tests {
     fn a_burst_is_one_second_and_then_the_rate_holds() {
         let (mut buckets, start) = (Buckets::default(), Instant::now());
         let mut taken = 0;
-        // Five seconds of as many attempts as fit.
+        // Send as fast as the limit allows for five seconds.
         for ms in 0..5000 {
             let now = start + Duration::from_millis(ms);
             while buckets.bucket(ID, 100, now).take_all(1) {
                 taken += 1;
             }
         }
-        assert!((590..=600).contains(&taken), "a burst of 100, and 5 s of 100: {taken}");
+        assert!((590..=600).contains(&taken), "expected a burst of 100 plus 5 s at 100/s: {taken}");
         let later = start + Duration::from_secs(3600);
-        assert_eq!(buckets.bucket(ID, 100, later).take_some(1000), Ok(100), "no more is saved up");
+        assert_eq!(buckets.bucket(ID, 100, later).take_some(1000), Ok(100), "the burst is capped");
     }
 
     #[test]
@@ -155,7 +159,7 @@ mod tests {
         let at = |s: f64| start + Duration::from_secs_f64(s);
         assert!(!buckets.bucket(ID, 10, at(2.4)).take_all(1));
         assert!(buckets.bucket(ID, 10, at(2.7)).take_all(1));
-        assert!(!buckets.bucket(ID, 10, at(3.0)).take_all(11), "not before the bucket is full");
+        assert!(!buckets.bucket(ID, 10, at(3.0)).take_all(11), "the bucket must be full first");
     }
 
     #[test]
@@ -204,7 +208,7 @@ mod tests {
         for id in 0..=COUNT {
             buckets.bucket(id, 10, start).take_all(1);
         }
-        // A sweep would drop them now.
+        // All buckets are full again by now, so a sweep would evict them.
         let later = start + Duration::from_secs(1);
         buckets.bucket(u32::MAX, 10, later);
         assert_eq!(buckets.by_id.len(), BUCKETS_SWEPT_AT + 2);

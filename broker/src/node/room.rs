@@ -1,16 +1,21 @@
-//! What the disks of the group still have room for. A full disk is an event, not the end: nodes refuse messages in time and
-//! continue with everything else.
+//! Admission control based on the free disk space of the broker group.
 //!
-//! Of each disk a reserve is kept free. When the leader's disk, or that of a follower without which
-//! there is no majority, comes down to its reserve, the leader refuses to store messages. If others have
-//! room, it hands leadership over first, and messages may use half of the reserve meanwhile. When that
-//! half is gone, it hands out no more messages either: each costs a record of who has it. The
-//! rest always finds room: acknowledgements, elections, deletion of topics and groups, retention, and a
-//! flush and a compaction of the tables.
+//! A full disk is not fatal: the leader rejects sends early and keeps serving other requests. Each
+//! disk has a reserve of free space. When the leader's disk, or the disk of a follower that the
+//! quorum needs, reaches its reserve:
 //!
-//! Invariant: between two looks at the disks, no more is stored than was free at the last one.
+//! 1. If other nodes have free space, the leader first transfers leadership. Sends may use half of
+//!    the reserve during the transfer.
+//! 2. Otherwise the leader rejects sends.
+//! 3. Once half of the reserve is used, the leader also stops deliveries, because each delivery
+//!    writes a record of its owner.
 //!
-//! Not here: looking at the disks (`background::disk`), and making room (`background::retention`).
+//! The other half stays available for acknowledgements, elections, deletion of topics and groups,
+//! retention, and a flush and a compaction of the state store.
+//!
+//! Invariant: between two disk checks, no more is stored than was free at the earlier check.
+//!
+//! `background::disk` checks the disks, and `background::retention` frees space.
 
 use std::fmt;
 use std::sync::atomic::AtomicBool;
@@ -22,16 +27,17 @@ use raftmq_proto::raftmq as wire;
 
 use crate::refusal::Refusal;
 
-/// What a message costs beside its record: an index entry, and its part of a log entry.
+/// The disk overhead of a message beyond its record: an index entry and its share of a log entry.
 const OVERHEAD_BYTES: usize = 200;
 
-/// Kept free of a disk of `total_bytes`: a tenth, but enough for a compaction of large tables, and not
-/// more than that needs. Small disks have small tables.
+/// Returns the reserve for a disk of `total_bytes`: a tenth of the disk, clamped to the range that
+/// compacting a large state store needs. A small disk has a small state store and reserves at most
+/// a quarter.
 pub(crate) fn reserve_bytes(total_bytes: u64) -> u64 {
     (total_bytes / 10).clamp(512 << 20, 2 << 30).min(total_bytes / 4)
 }
 
-/// The disk of a node.
+/// The disk usage of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Disk {
     pub(crate) node_id: u64,
@@ -54,9 +60,9 @@ impl Disk {
         reserve_bytes(self.total_bytes) as i64
     }
 
-    /// What is free above the reserve; negative in the reserve.
+    /// Returns the free space above the reserve, which is negative once the reserve is in use.
     pub(crate) fn spare_bytes(&self) -> i64 {
-        // The node could not read the size of its disk.
+        // The node failed to read its disk size, so no limit applies.
         if self.total_bytes == 0 {
             return i64::MAX;
         }
@@ -70,8 +76,8 @@ impl fmt::Display for Disk {
         let reserve = reserve_bytes(self.total_bytes);
         write!(
             f,
-            "the disk of node {} ({}) is nearly full: {} of {} MiB are free, and the last {} MiB are kept \
-             for consumers and for making room. Messages are taken again when {} MiB are free: let \
+            "the disk of node {} ({}) is nearly full: {} of {} MiB are free, and the last {} MiB \
+             are reserved for consumers and cleanup; sends resume when {} MiB are free, so let \
              consumers catch up, delete topics, or enlarge the disk",
             self.node_id,
             self.directory,
@@ -83,17 +89,19 @@ impl fmt::Display for Disk {
     }
 }
 
-/// What the leader may still write to the disks of its group.
+/// The number of bytes that the leader may still write to the disks of its broker group.
 pub(crate) struct Room {
-    /// That messages may take until the next look; none when it is not positive.
+    /// The bytes that sends may use until the next disk check. Sends are rejected unless this is
+    /// positive.
     spare_bytes: AtomicI64,
-    /// Of all messages so far that were accepted.
+    /// The cumulative size of all admitted messages.
     taken_bytes: AtomicI64,
-    /// Of those that are no longer being stored. A look at the disks sees what ended before it, and perhaps others.
+    /// The cumulative size of the admitted messages whose writes have finished. A disk check
+    /// reflects all writes that finished before it began, and possibly later ones.
     ended_bytes: AtomicI64,
-    /// The disk that has least.
+    /// The disk with the least spare space.
     scarcest: RwLock<Disk>,
-    /// Whether the log says that messages are refused.
+    /// Whether the start of send rejection has been logged.
     is_told: AtomicBool,
 }
 
@@ -109,7 +117,7 @@ impl Default for Room {
     }
 }
 
-/// Messages that are being stored.
+/// A disk space reservation for messages that are being written.
 pub(crate) struct Taken<'a> {
     room: &'a Room,
     bytes: i64,
@@ -122,10 +130,10 @@ impl Drop for Taken<'_> {
 }
 
 impl Room {
-    /// Takes room for messages with records of these sizes, until the result is dropped.
+    /// Reserves space for records of the given sizes. Drop the reservation when the write finishes.
     ///
     /// # Errors
-    /// A disk is nearly full.
+    /// Returns [`Refusal::DiskFull`] if the budget is exhausted.
     pub(crate) fn take(&self, record_bytes: &[usize]) -> Result<Taken<'_>, Refusal> {
         let bytes = record_bytes.iter().map(|bytes| (bytes + OVERHEAD_BYTES) as i64).sum();
         if let Some(why) = self.takes_none() {
@@ -136,21 +144,21 @@ impl Room {
         Ok(Taken { room: self, bytes })
     }
 
-    /// Whether messages may be handed out.
+    /// Checks that enough disk space remains to deliver messages.
     ///
     /// # Errors
-    /// Half of the reserve of a disk is used up.
+    /// Returns [`Refusal::DiskFull`] if more than half of a disk's reserve is used.
     pub(crate) fn check_delivery(&self) -> Result<(), Refusal> {
         self.hands_out_none().map_or(Ok(()), |why| Err(refusal(why)))
     }
 
-    /// Why no message may be stored now; `None`: they may.
+    /// Returns the reason why sends are rejected, or `None` if they are accepted.
     pub(crate) fn takes_none(&self) -> Option<String> {
         let is_short = self.spare_bytes.load(Ordering::Relaxed) <= 0;
         is_short.then(|| self.scarcest.read().to_string())
     }
 
-    /// Why no message may be handed out now; `None`: they may.
+    /// Returns the reason why deliveries are suspended, or `None` if they are allowed.
     pub(crate) fn hands_out_none(&self) -> Option<String> {
         if self.spare_bytes.load(Ordering::Relaxed) > 0 {
             return None;
@@ -159,13 +167,15 @@ impl Room {
         (disk.spare_bytes() < -disk.reserve_bytes() / 2).then(|| disk.to_string())
     }
 
-    /// By how much the scarcest disk has less than twice its reserve.
+    /// Returns the number of bytes that the fullest disk must free to have twice its reserve
+    /// available.
     pub(crate) fn missing_bytes(&self) -> u64 {
         let disk = self.scarcest.read();
         u64::try_from(disk.reserve_bytes().saturating_sub(disk.spare_bytes())).unwrap_or(0)
     }
 
-    /// How many bytes may be rewritten before their originals are deleted. Zero when little of the reserve is left.
+    /// Returns the number of bytes that may be relocated before the originals are deleted, or zero
+    /// if less than a quarter of the reserve is left.
     pub(crate) fn copied_bytes_max(&self) -> u64 {
         let disk = self.scarcest.read();
         match disk.total_bytes {
@@ -175,18 +185,18 @@ impl Room {
         }
     }
 
-    /// Bytes of all messages so far that are no longer being stored: read this before a look at the disks begins.
+    /// Returns the cumulative size of finished writes. Read this before starting a disk check.
     pub(crate) fn ended_bytes(&self) -> i64 {
         self.ended_bytes.load(Ordering::Relaxed)
     }
 
-    /// What the disk has left above its reserve, without the messages that a look may not have seen.
+    /// Returns the spare space of `disk`, minus the writes that the disk check may have missed.
     fn left_bytes(&self, disk: &Disk, ended_bytes: i64) -> i64 {
         disk.spare_bytes().saturating_sub(self.taken_bytes.load(Ordering::Relaxed) - ended_bytes)
     }
 
-    /// Lets messages use half of the reserve while another node takes over. `false`: that is gone, or messages are refused
-    /// already.
+    /// Lets sends use half of the reserve during a leadership transfer. Returns `false` if that
+    /// half is used up or sends are already being rejected.
     pub(crate) fn lend(&self, scarcest: &Disk, ended_bytes: i64) -> bool {
         let left = self.left_bytes(scarcest, ended_bytes);
         let spare = left.saturating_add(scarcest.reserve_bytes() / 2);
@@ -197,17 +207,26 @@ impl Room {
         lends
     }
 
-    /// Notes what a look at the disks has found that began after [`Self::ended_bytes`] was read.
+    /// Updates the budget from a disk check. The caller must read [`Self::ended_bytes`] before the
+    /// check begins.
     pub(crate) fn note(&self, scarcest: Disk, ended_bytes: i64) {
         let was_short = self.spare_bytes.load(Ordering::Relaxed) <= 0;
         let mut spare = self.left_bytes(&scarcest, ended_bytes);
         if was_short && spare < scarcest.reserve_bytes() / 4 {
-            // Otherwise messages would be taken and refused in turn.
+            // Hysteresis prevents flapping between accepting and rejecting sends.
             spare = spare.min(0);
         }
         match (self.is_told.swap(spare <= 0, Ordering::Relaxed), spare <= 0) {
-            (false, true) => tracing::error!("{scarcest}"),
-            (true, false) => tracing::info!("the disks have room for messages again"),
+            (false, true) => tracing::error!(
+                node_id = scarcest.node_id,
+                directory = %scarcest.directory,
+                free_bytes = scarcest.free_bytes,
+                total_bytes = scarcest.total_bytes,
+                reserve_bytes = scarcest.reserve_bytes(),
+                "disk is nearly full; rejecting sends until consumers catch up, topics are \
+                 deleted or the disk is enlarged"
+            ),
+            (true, false) => tracing::info!("disk space recovered; accepting sends again"),
             _ => (),
         }
         *self.scarcest.write() = scarcest;
@@ -250,14 +269,14 @@ mod tests {
         }
         room.check_delivery().unwrap();
         room.note(disk(1, GIB + 2000), 0);
-        assert!(room.take(&[1]).is_err(), "not before the low mark");
+        assert!(room.take(&[1]).is_err(), "sends resume only above the hysteresis threshold");
         room.note(disk(1, 2 * GIB), 0);
         drop(taken);
         assert!(room.take(&[1]).is_ok());
         assert_eq!(room.missing_bytes(), 0);
     }
 
-    /// A node that does not answer delays each check by half a second.
+    /// A check can take long: an unreachable node delays it by half a second.
     #[test]
     fn messages_that_are_stored_during_a_look_at_the_disks_count() {
         let room = Room::default();
@@ -268,7 +287,7 @@ mod tests {
         room.note(found.clone(), ended_bytes);
         assert!(room.take(&[100]).is_ok());
         room.note(found, ended_bytes);
-        assert!(room.take(&[1]).is_err(), "the disk has no room for all of them");
+        assert!(room.take(&[1]).is_err(), "writes during the check must exhaust the budget");
     }
 
     #[test]
@@ -277,11 +296,11 @@ mod tests {
         room.note(disk(1, 5 * GIB), 0);
         // Another program has filled the disk.
         let full = disk(1, GIB / 4 * 3);
-        assert!(!room.lend(&disk(1, GIB / 2), 0), "half of the reserve is for consumers");
+        assert!(!room.lend(&disk(1, GIB / 2), 0), "half of the reserve is kept for consumers");
         assert!(room.lend(&full, 0));
         assert!(room.take(&[1]).is_ok());
         room.note(full.clone(), 0);
-        assert!(room.take(&[1]).is_err() && !room.lend(&full, 0), "nobody took over");
+        assert!(room.take(&[1]).is_err() && !room.lend(&full, 0), "the transfer did not happen");
     }
 
     #[test]

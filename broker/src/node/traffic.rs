@@ -1,4 +1,4 @@
-//! How many messages this node takes and gives out while it leads.
+//! Throughput statistics: the messages that this node stores and delivers while it is the leader.
 
 use std::collections::BTreeMap;
 use std::collections::VecDeque;
@@ -11,21 +11,22 @@ use raftmq_env::time::Instant;
 use serde::Deserialize;
 use serde::Serialize;
 
-/// Over how long rates are taken.
+/// The windows over which rates are averaged.
 const PERIODS: [Duration; 3] =
     [Duration::from_secs(10), Duration::from_secs(60), Duration::from_secs(600)];
-/// For ten minutes, one every 10 s.
+/// The number of samples that covers ten minutes at one sample every 10 s.
 const SAMPLES_MAX: usize = 61;
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// What a consumer group got in the last minute, about.
+/// An estimate of the messages and bytes delivered to a consumer group in the last minute.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Consumed {
     pub(crate) messages: f64,
     pub(crate) bytes: f64,
 }
 
-/// What one got in this minute, which began at that time, and in the one before.
+/// A sliding window counter: the deliveries of the current minute, which started at `begin`, and of
+/// the previous minute.
 #[derive(Debug)]
 struct Minutes {
     begin: Instant,
@@ -53,21 +54,21 @@ impl Minutes {
     }
 }
 
-/// Counts messages.
+/// Message counters and their periodic samples.
 #[derive(Debug, Default)]
 pub(crate) struct Traffic {
-    /// By group id and topic id: those that got something in the last two minutes.
+    /// The windows with deliveries in the last two minutes, by `(group_id, topic_id)`.
     consumed: Mutex<BTreeMap<(u32, u32), Minutes>>,
     taken: AtomicU64,
     given: AtomicU64,
-    /// Sends that were stored, and how long that took in all.
+    /// The number of stored send requests. `sends_us` is their total latency in microseconds.
     sends: AtomicU64,
     sends_us: AtomicU64,
-    /// The oldest first.
+    /// The samples, oldest first.
     samples: Mutex<VecDeque<Sample>>,
 }
 
-/// The counters at one time.
+/// A snapshot of the counters.
 #[derive(Clone, Copy, Debug)]
 struct Sample {
     at: Instant,
@@ -78,7 +79,8 @@ struct Sample {
 }
 
 impl Sample {
-    /// The youngest that is old enough to compare this one with, or the oldest there is.
+    /// Returns the newest sample that is at least `period` older than `self`, or else the oldest
+    /// sample.
     fn before(&self, samples: &VecDeque<Self>, period: Duration) -> Option<Self> {
         let old_enough = samples.iter().rfind(|sample| self.at - sample.at >= period);
         old_enough.or(samples.front()).copied()
@@ -86,14 +88,14 @@ impl Sample {
 }
 
 impl Traffic {
-    /// Counts a send of `count` messages that took `time` to store.
+    /// Records a send of `count` messages that took `time` to store.
     pub(crate) fn took(&self, count: u64, time: Duration) {
         self.taken.fetch_add(count, Ordering::Relaxed);
         self.sends.fetch_add(1, Ordering::Relaxed);
         self.sends_us.fetch_add(time.as_micros() as u64, Ordering::Relaxed);
     }
 
-    /// `ids` are those of group and topic.
+    /// Records a delivery. `ids` is `(group_id, topic_id)`.
     pub(crate) fn gave(&self, ids: (u32, u32), count: u64, bytes: u64) {
         self.given.fetch_add(count, Ordering::Relaxed);
         let mut consumed = self.consumed.lock();
@@ -107,7 +109,8 @@ impl Traffic {
         minutes.now.bytes += bytes as f64;
     }
 
-    /// What a group got from a topic, or from all.
+    /// Returns a group's deliveries in the last minute from one topic, or from all topics if
+    /// `topic_id` is `None`.
     pub(crate) fn consumed(&self, group_id: u32, topic_id: Option<u32>) -> Consumed {
         let (first, last) = topic_id.map_or((0, u32::MAX), |topic_id| (topic_id, topic_id));
         let mut sum = Consumed::default();
@@ -121,7 +124,7 @@ impl Traffic {
         sum
     }
 
-    /// Messages that went to consumers since the node started.
+    /// Returns the number of messages delivered since the node started.
     pub(crate) fn given(&self) -> u64 {
         self.given.load(Ordering::Relaxed)
     }
@@ -136,7 +139,7 @@ impl Traffic {
         }
     }
 
-    /// Called every 10 s.
+    /// Takes a sample and evicts idle windows. Must be called every 10 s.
     pub(crate) fn sample(&self) {
         let mut samples = self.samples.lock();
         let sample = self.now();
@@ -147,9 +150,10 @@ impl Traffic {
         self.consumed.lock().retain(|_, minutes| minutes.begin.elapsed() < 2 * MINUTE);
     }
 
-    /// Messages per second over the last 10 s, 1 min and 10 min: those that came in, and those that went out.
+    /// Returns the `[inbound, outbound]` rates in messages per second over the last 10 s, 1 min and
+    /// 10 min.
     pub(crate) fn rates(&self) -> [[f64; 3]; 2] {
-        // Before the counters are read: no sample is ahead of them.
+        // Lock before reading the counters, so that no sample is newer than the values read.
         let samples = self.samples.lock();
         let now = self.now();
         let (mut come, mut gone) = ([0.0; 3], [0.0; 3]);
@@ -162,7 +166,8 @@ impl Traffic {
         [come, gone]
     }
 
-    /// How long it took to store a send, on average over the last minute, in milliseconds; 0 without any.
+    /// Returns the average send latency over the last minute in milliseconds, or 0 if there were no
+    /// sends.
     pub(crate) fn send_ms(&self) -> f64 {
         let samples = self.samples.lock();
         let now = self.now();
@@ -183,7 +188,7 @@ mod tests {
         traffic.sample();
         traffic.took(70, Duration::from_millis(3));
         traffic.gave((1, 2), 7, 700);
-        // Less than a second counts as one.
+        // An interval shorter than a second is rounded up to one second.
         assert_eq!(traffic.rates(), [[70.0; 3], [7.0; 3]]);
         assert_eq!(traffic.send_ms(), 3.0);
         assert_eq!(traffic.consumed(1, None).messages, 7.0);

@@ -1,8 +1,9 @@
-//! Keeps copies, which `raftmq migrate` and `raftmq mirror` send, in their order when several have one message id.
+//! Preserves the order of messages copied by `raftmq migrate` and `raftmq mirror` when several
+//! share a message id.
 //!
-//! RocketMQ stores a repeated send twice, often in two queues. The log would take the second copy for a repetition, and
-//! `SendMessages::store_changed` would store it behind the rest of its request. The offsets of consumer groups would then name
-//! other messages than at the source.
+//! RocketMQ stores a retried send twice, often in different queues. RaftMQ would deduplicate the
+//! second copy, and `SendMessages::store_changed` would then store it after the rest of its batch.
+//! The consumer groups' offsets would then refer to different messages than in the source cluster.
 
 use raftmq_proto::names::COPY_OF;
 use raftmq_raft_store::state::StateStore;
@@ -14,7 +15,7 @@ use crate::state::command::NewMessage;
 use crate::state::command::Release;
 use crate::state::finding;
 
-/// Message ids that other copies cannot have while this is held.
+/// A guard that reserves message ids, so that concurrent copies cannot use them.
 pub(super) struct Claimed<'a> {
     node: &'a Node,
     ids: Vec<(u32, String)>,
@@ -33,8 +34,10 @@ pub(super) fn is_copy(record: &Record) -> bool {
     record.properties.contains_key(COPY_OF)
 }
 
-/// Changes the id by which the log knows a copy, where it belongs to another message. Consumers get the original id.
-/// `messages` are those of `records`. Hold the result until they are stored.
+/// Assigns a distinct deduplication id to each copy whose message id belongs to a different
+/// message. Consumers still see the original id.
+///
+/// `messages` must correspond to `records`. Hold the returned guard until the messages are stored.
 pub(super) async fn separate<'a>(
     node: &'a Node,
     topic_id: u32,
@@ -43,7 +46,8 @@ pub(super) async fn separate<'a>(
 ) -> Claimed<'a> {
     let mut claimed = Claimed { node, ids: Vec::new() };
     let hashes = Vec::from_iter(records.iter().map(|record| command::content_hash(record)));
-    // Before the tables are read: what is not claimed any more is there.
+    // Claim the ids before reading the state store: an id that is no longer claimed has already
+    // been stored.
     let mut claim = |(record, own): (&Record, &u64)| {
         let id = (topic_id, record.message_id.clone());
         *node.copies.lock().entry(id.clone()).or_insert_with(|| {
@@ -61,7 +65,8 @@ pub(super) async fn separate<'a>(
         Vec::from_iter(ids.into_iter().map(|ids| ids.map(find)))
     };
     for (at, [with_id, with_own_id]) in node.raft.look_up(find).await.into_iter().enumerate() {
-        // An application has sent a copy on, as a message that waits.
+        // This is not a real copy: an application has re-sent a copied message as a delayed or
+        // transactional one.
         if messages[at].release != Release::AtOnce {
             continue;
         }
@@ -76,7 +81,8 @@ pub(super) async fn separate<'a>(
     claimed
 }
 
-/// `None`: the message is in no queue, or cannot be read.
+/// Returns the content hash of the message at `position`, or `None` if it is not in a queue or
+/// cannot be read.
 async fn content_hash_at(node: &Node, topic_id: u32, position: Option<(u32, u64)>) -> Option<u64> {
     let (queue_id, offset) = position?;
     let entry = node.index_entry(topic_id, queue_id, offset).await?;

@@ -1,23 +1,24 @@
-//! What a message is, whatever protocol it came by.
+//! Protocol-independent helpers that derive a message's type and properties from its fields.
 //!
-//! Not here: which messages are taken (`send`).
+//! Message validation is in `send`.
 
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::MessageType;
 
-/// The message group, as classic clients call it.
+/// The property in which remoting clients store the message group.
 pub(crate) const SHARDING_KEY: &str = "__SHARDINGKEY";
 
-/// A property with which a message deletes its key from a compacted topic. An empty body does so, too, but official
-/// clients for Java do not send one.
+/// The property that marks a message as a tombstone for its key in a compacted topic. An empty body
+/// has the same effect, but the official Java clients cannot send one.
 const DELETE_KEY: &str = "DELETE_KEY";
 
-/// Whether a message deletes its key, in a compacted topic.
+/// Returns whether the message is a tombstone that deletes its key from a compacted topic.
 pub(super) fn deletes_key(message: &wire::Message) -> bool {
     message.body.is_empty() || message.properties.contains_key(DELETE_KEY)
 }
 
-/// What a message is: half of a transaction, or what its fields say.
+/// Returns the type of a message: transactional if it is a half message, otherwise the type that
+/// its fields imply.
 pub(crate) fn message_type(message: &wire::Message, is_half: bool) -> MessageType {
     if is_half {
         MessageType::Transaction
@@ -34,7 +35,8 @@ pub(crate) fn message_type(message: &wire::Message, is_half: bool) -> MessageTyp
     }
 }
 
-/// The properties of a message as classic clients see them. `keys` are its keys, joined by blanks.
+/// Returns the user and system properties of a message as remoting clients see them. `keys` holds
+/// the message's keys, joined by spaces.
 pub(crate) fn properties<'a>(
     message: &'a wire::Message,
     keys: &'a str,

@@ -1,4 +1,13 @@
-//! What producers ask for: sending, ending a transaction, taking a delayed message back.
+//! Request handlers for producers, independent of the wire protocol.
+//!
+//! - [`SendMessages`] validates messages, assigns them to queues and stores them atomically.
+//! - [`EndTransaction`] commits or rolls back a transactional (half) message.
+//! - [`Recall`] cancels a delayed message before it is delivered.
+//!
+//! Each request type implements `Call`. The node that receives a request validates it, and the
+//! leader handles it by proposing commands to the Raft log. The response is sent only after the
+//! commands are applied. A request may be retried after a leader change, so sends are deduplicated
+//! by message id and the other requests are idempotent.
 
 mod copies;
 pub(crate) mod message;

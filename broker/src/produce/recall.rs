@@ -1,4 +1,4 @@
-//! Taking delayed messages back.
+//! Recalling (cancelling) delayed messages before they are delivered.
 
 use raftmq_proto::raftmq as wire;
 use serde::Deserialize;
@@ -15,8 +15,8 @@ use crate::node::Node;
 use crate::state::CommandReply;
 use crate::state::command::Command;
 
-/// Takes the message behind a recall handle back; repeating it succeeds. Refused when it was delivered, or
-/// never existed.
+/// A request to cancel the delayed message that a recall handle identifies. It is idempotent, and
+/// is rejected if the message was already delivered or never existed.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Recall {
     pub(crate) topic: String,
@@ -25,7 +25,7 @@ pub(crate) struct Recall {
 
 impl Call for Recall {
     const NAME: &'static str = "recall";
-    /// The id of the message.
+    /// The id of the recalled message.
     type Answer = String;
 
     fn subject(&self) -> Subject<'_> {
@@ -45,7 +45,7 @@ impl Call for Recall {
                 Ok(String::from_utf8_lossy(&message_id).into_owned())
             }
             CommandReply::Rejected(rejection) => Err(rejection.into()),
-            other => panic!("a recall was answered with {other:?}"),
+            other => panic!("unexpected reply to a recall: {other:?}"),
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Sending: check the messages, choose queues, propose, answer with what was stored.
+//! The send path: validates messages, assigns queues, proposes the command and returns the stored
+//! positions.
 //!
-//! Not here: how long the fields of a gRPC request may be (`raftmq_proto::limits`), which is checked before it is decoded;
-//! batching (`log::proposer`).
+//! The field lengths of a gRPC request are checked before decoding (`raftmq_proto::limits`). The
+//! proposer (`log::proposer`) batches commands into log entries.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -53,43 +54,45 @@ use crate::state::command::NewMessage;
 use crate::state::command::Release;
 use crate::state::finding;
 
-/// Longest time until the producer of a half message is asked.
+/// The maximum delay before the first transaction check of a half message.
 const CHECK_AFTER_MAX: Duration = Duration::from_secs(3600);
 
-/// Spreads sends over queues; where it begins does not matter.
+/// The round-robin counter that spreads sends over queues. Its initial value does not matter.
 static NEXT_QUEUE: AtomicU32 = AtomicU32::new(0);
 
-/// Stores messages of one topic, all or none. The message ids make a repetition harmless.
+/// A request to store messages in one topic atomically. Retries are deduplicated by message id.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SendMessages {
     pub(crate) topic: String,
-    /// At least one. Those that a classic client sends to the retries of its group name their original topic.
+    /// The messages, at least one. A message that a remoting client sends to its group's retry
+    /// topic names its original topic.
     pub(crate) messages: Vec<Record>,
-    /// Chosen by a classic client; what the topic does not have stands for one that it has. Such clients know nothing
-    /// of types of topics.
+    /// The queue that a remoting client chose, or `None` for a gRPC client. An id that the topic
+    /// does not have is mapped to an existing queue. Remoting clients are unaware of topic types.
     pub(crate) queue_id: Option<u32>,
-    /// Where several requests of a classic client are merged: the `queue_id` of each message.
+    /// The queue id of each message if several remoting requests were merged. Empty otherwise.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) queue_ids: Vec<u32>,
 }
 
-/// Where a message was stored.
+/// The position at which a message was stored.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Stored {
     pub(crate) topic_id: u32,
     pub(crate) queue_id: u32,
-    /// [`crate::state::NO_OFFSET`] while it is in no queue yet.
+    /// The queue offset, or [`crate::state::NO_OFFSET`] if the message is not in a queue yet.
     pub(crate) offset: u64,
-    /// Takes a delayed message back. Empty for any other.
+    /// The handle for recalling a delayed message. Empty for other messages.
     pub(crate) recall_handle: String,
-    /// The id that it was stored with, where its own one belongs to an earlier message. Empty for any other.
+    /// The replacement id if the message's id already belonged to a different message. Empty
+    /// otherwise.
     pub(crate) new_id: String,
 }
 
 impl Call for SendMessages {
     const NAME: &'static str = "send";
     const CREATES: bool = true;
-    /// One for each message.
+    /// One result per message.
     type Answer = Vec<Stored>;
 
     fn shares_stream(&self) -> bool {
@@ -163,14 +166,17 @@ impl Call for SendMessages {
 }
 
 impl SendMessages {
-    /// The messages of one request.
+    /// Creates a send from the messages of a single client request.
     pub(crate) fn new(topic: String, messages: Vec<Record>, queue_id: Option<u32>) -> Self {
         Self { topic, messages, queue_id, queue_ids: Vec::new() }
     }
 
-    /// A classic client keeps the id of a message in an object that the application may fill and send again: what
-    /// differs from the first message with its id is another one. Returns the new ids of such messages by their number in
-    /// the request.
+    /// Stores the messages that were wrongly deduplicated under new ids, and returns these ids by
+    /// index in the request.
+    ///
+    /// A remoting client keeps the message id in an object that the application may refill and send
+    /// again. A message whose content differs from the first message with its id is therefore a new
+    /// message.
     async fn store_changed(
         &self,
         node: &Node,
@@ -178,7 +184,9 @@ impl SendMessages {
         sent: &mut [Sent],
     ) -> Result<BTreeMap<usize, String>, Failure> {
         let mut new_ids = BTreeMap::<usize, String>::new();
-        // Another attempt to send it finds it by its content. If that one is gone, too, attempts cannot be told apart.
+        // Derive the new id from the content hash, so that a retry is deduplicated. If the message
+        // with that id is gone too, retries cannot be recognized, so the second pass uses the
+        // current time.
         for is_known in [false, true] {
             let mut changed = BTreeMap::new();
             for (at, (message, sent)) in self.messages.iter().zip(&*sent).enumerate() {
@@ -205,11 +213,12 @@ impl SendMessages {
     }
 }
 
-/// Whether the message that was stored first with this id is another one, or is gone.
+/// Returns whether the message that was first stored with this id has different content or no
+/// longer exists.
 async fn is_changed(node: &Node, topic_id: u32, id: &str, message: &Record, sent: &Sent) -> bool {
     let store = node.raft.store();
     let timer = match sent.timer {
-        // Half of a transaction, which has a timer unless it was rolled back.
+        // This is a half message, which has a timer unless it was rolled back.
         None if sent.offset == state::NO_OFFSET => {
             let half = finding::half(store, topic_id, id.as_bytes());
             half.and_then(|half| half.timer)
@@ -222,7 +231,8 @@ async fn is_changed(node: &Node, topic_id: u32, id: &str, message: &Record, sent
         None => node.index_entry(topic_id, sent.queue_id, sent.offset).await,
     };
     let Some(entry) = entry else {
-        // It was rolled back, replaced in a compacted topic, or deleted. What waited a moment ago is in its queue now.
+        // Without a timer, the message was rolled back, compacted away or deleted. With a timer, it
+        // has just been moved to its queue.
         return timer.is_none();
     };
     let first = node.read_one(&entry).await;
@@ -237,16 +247,17 @@ async fn store(
     let command = Command::Send(command::Send { topic_id, messages });
     match node.proposer.propose(&command).await? {
         CommandReply::Sent(sent) => Ok(sent),
-        // Nobody had used it for long; another attempt recreates it, or finds where the topic has moved to.
+        // The lite topic expired or the topic moved. A retry recreates the lite topic or finds the
+        // topic's new broker group.
         CommandReply::Rejected(Rejection::LiteTopicGone | Rejection::TopicMoved) => {
             Err(Failure::Elsewhere(ProposeError::Unknown))
         }
         CommandReply::Rejected(rejection) => Err(rejection.into()),
-        other => panic!("a send was answered with {other:?}"),
+        other => panic!("unexpected reply to a send: {other:?}"),
     }
 }
 
-/// The messages as the log takes them.
+/// Assigns each message to a queue and converts it to its form in the log.
 async fn choose_queues(
     node: &Node,
     send: &SendMessages,
@@ -259,16 +270,17 @@ async fn choose_queues(
     let now_ms = clock::not_before(node.state.read().time_ms);
     let messages = send.messages.iter().enumerate().map(|(at, record)| {
         let key = record.keys.iter().find(|key| topic.compacted && !key.is_empty());
-        // The messages of a lite topic have an order, too, and those with one key of a compacted topic.
+        // Messages are also ordered within a lite topic, and per key in a compacted topic.
         let order = key.or(record.message_group.as_ref()).or(record.lite_topic.as_ref());
         let message_group_hash = command::message_group_hash(order.map(String::as_str));
         let lite_id = record.lite_topic.as_ref().and_then(|name| lite_ids.get(name));
-        // The offsets of consumer groups are copied queue by queue.
+        // A migrated copy must stay in its queue, because consumer offsets are copied per queue.
         let is_copy = !topic.compacted && copies::is_copy(record);
         NewMessage {
             queue_id: match (lite_id, send.queue_ids.get(at).copied().or(send.queue_id)) {
                 (Some(queue_id), _) => *queue_id,
-                // Where messages have an order, those of gRPC producers are in the queue of the message group.
+                // Honor the client's queue unless the message is ordered. An ordered message goes
+                // to the queue of its message group, as for gRPC producers.
                 (None, Some(queue_id)) if !is_ordered || message_group_hash == 0 || is_copy => {
                     ClientQueue::of(queue_id).number_within(topic.queue_count)
                 }
@@ -292,7 +304,7 @@ async fn choose_queues(
     Ok(messages.collect())
 }
 
-/// When consumers may see the message.
+/// Returns when the message becomes visible to consumers.
 fn release(node: &Node, record: &Record, now_ms: u64) -> Release {
     if record.message_type() == MessageType::Transaction {
         let check_after_ms = match record.check_after_ms {
@@ -307,8 +319,9 @@ fn release(node: &Node, record: &Record, now_ms: u64) -> Release {
     }
 }
 
-/// The queue of a message: that of its message group, whatever the client's language makes of it; that
-/// of its priority, of which the highest queue is the first to be read; or any.
+/// Chooses the queue for a message. A priority maps to the queue with that id, and higher queues
+/// are consumed first. A message group is hashed to a queue, independently of the client's
+/// language. Other messages are spread round-robin.
 pub(crate) fn queue(
     topic: &wire::TopicRecord,
     message_group_hash: u64,
@@ -321,7 +334,8 @@ pub(crate) fn queue(
     }
 }
 
-/// The topic, if it takes what is sent. The messages then count for its limit.
+/// Checks that the topic accepts the messages, charges them to its rate limit, and returns the
+/// topic.
 fn check_topic(node: &Node, send: &SendMessages) -> Result<Arc<wire::TopicRecord>, Refusal> {
     let name = send.topic.as_str();
     let state = node.state.read();
@@ -351,7 +365,7 @@ fn type_names(numbers: &[i32]) -> String {
 }
 
 fn count(node: &Node, topic_id: u32, send: &SendMessages, sizes: &[usize], repeated: u64) {
-    // Messages of one request nearly always are of one type.
+    // The messages of one request almost always have the same type.
     let message_type =
         send.messages.first().map_or("", |message| message.message_type().as_str_name());
     let counted = Counted::topic(topic_id).with("message_type", message_type);
@@ -364,10 +378,10 @@ fn count(node: &Node, topic_id: u32, send: &SendMessages, sizes: &[usize], repea
     }
 }
 
-/// Checks a message that arrives at `now_ms`, and may wait for `delay_max`.
+/// Validates a message that arrives at `now_ms` and may be delayed by at most `delay_max`.
 ///
 /// # Errors
-/// The first thing that is wrong.
+/// Returns the first violation found.
 fn check_message(message: &wire::Message, now_ms: u64, delay_max: Duration) -> Result<(), Fault> {
     if message.body.len() > BODY_BYTES_MAX {
         return Err(Fault::LargeBody(message.body.len()));
@@ -395,10 +409,11 @@ fn check_message(message: &wire::Message, now_ms: u64, delay_max: Duration) -> R
     check_one_kind(message)
 }
 
-/// Checks what the gRPC API asks of tags, keys and properties. Classic clients may put anything into them.
+/// Validates the tag, keys and properties against the rules of the gRPC API. These rules do not
+/// apply to remoting clients.
 ///
 /// # Errors
-/// The first thing that is wrong.
+/// Returns the first violation found.
 fn check_texts(message: &wire::Message) -> Result<(), Fault> {
     let mut texts = message.properties.iter().flat_map(|(key, value)| [key, value]);
     if texts.any(|text| has_control(text)) {
@@ -408,17 +423,18 @@ fn check_texts(message: &wire::Message) -> Result<(), Fault> {
     if let Some(tag) = message.tag.as_deref().filter(|tag| !tag.is_empty()) {
         check_tag(tag).map_err(Fault::Tag)?;
     }
-    // An empty key finds nothing, and is let pass.
+    // An empty key is accepted, although no query can find it.
     if message.keys.iter().any(|key| !key.is_empty() && check_label(key).is_err()) {
         return Err(Fault::Key);
     }
     Ok(())
 }
 
-/// Checks what depends on the topic.
+/// Validates the rules that depend on the topic.
 ///
 /// # Errors
-/// The first thing that is wrong.
+/// Returns `Fault::KeyCount` if a message for a compacted topic does not have exactly one key, or
+/// `Fault::NoBody` if a message for any other topic has an empty body.
 fn check_for(topic: &wire::TopicRecord, message: &wire::Message) -> Result<(), Fault> {
     let key_count = message.keys.iter().filter(|key| !key.is_empty()).count();
     match topic.compacted {
@@ -431,19 +447,20 @@ fn check_for(topic: &wire::TopicRecord, message: &wire::Message) -> Result<(), F
 }
 
 fn check_tag(tag: &str) -> Result<(), Flaw> {
-    // Filters join tags with it.
+    // Tag filters use `|` in their separator.
     if tag.contains('|') { Err(Flaw::Bar) } else { check_label(tag) }
 }
 
 fn check_size(message: &wire::Message) -> Result<(), Fault> {
     let keys = message.keys.join(" ");
-    // In the text a separator follows each name and each value.
+    // In the remoting encoding, a separator byte follows each name and each value.
     let bytes: usize =
         message::properties(message, &keys).map(|(name, value)| name.len() + value.len() + 2).sum();
     if bytes > PROPERTY_BYTES_MAX { Err(Fault::LargeProperties(bytes)) } else { Ok(()) }
 }
 
-/// What makes a message special excludes each other: an order, a time, a decision.
+/// Checks that the message has at most one of: transaction, delivery time, message group, lite
+/// topic and priority.
 fn check_one_kind(message: &wire::Message) -> Result<(), Fault> {
     let kinds = [
         (message.message_type() == MessageType::Transaction, "a transaction"),
@@ -486,7 +503,7 @@ mod tests {
         let id = "a".repeat(MESSAGE_ID_BYTES_MAX + 1);
         assert_eq!(fault(|it| it.message_id = id), Some(Fault::LongId(MESSAGE_ID_BYTES_MAX + 1)));
         assert_eq!(fault(|it| it.message_id = " ".into()), Some(Fault::NoId));
-        // Classic consumers would take what follows for another property.
+        // Remoting consumers would parse the text after the separator as another property.
         assert_eq!(fault(|it| it.message_id = "a\u{2}TAGS\u{1}b".into()), Some(Fault::NoId));
         assert_eq!(fault(|it| it.tag = Some("a|b".into())), Some(Fault::Tag(Flaw::Bar)));
         assert_eq!(fault(|it| it.tag = Some("  ".into())), Some(Fault::Tag(Flaw::Blank)));
@@ -537,7 +554,8 @@ mod tests {
         assert_eq!(both, conflict("a transaction", "a priority"));
     }
 
-    /// Sends what an application has put into the only message object that it has. Returns the offset.
+    /// Sends `body` with a fixed message id, like an application that reuses one message object.
+    /// Returns the offset.
     async fn send_object(node: &Node, topic: &str, body: &'static str) -> u64 {
         let message = wire::Message {
             topic: topic.to_owned(),
@@ -568,7 +586,7 @@ mod tests {
         let messages = vec![wire::QueueOffset { queue_id: 0, offset: 0 }];
         let discard = Command::Discard(wire::Discard { topic_id: 2, messages });
         node.proposer.propose(&discard).await.unwrap();
-        // Nobody can tell any more whether it was the same.
+        // The original is gone, so the broker cannot compare the contents and stores the message.
         assert_eq!(send_object(&node, "t", "b").await, 1);
         raft.shutdown().await;
     }
@@ -609,7 +627,7 @@ mod tests {
         };
         assert_eq!(put("v"), None);
         assert_eq!(put("\u{7}"), Some(Fault::Property));
-        // Blanks stand for separators.
+        // Each space stands for a separator byte.
         let most = PROPERTY_BYTES_MAX - "UNIQ_KEY 01 k  ".len();
         assert_eq!(put(&"v".repeat(most)), None);
         let large = Some(Fault::LargeProperties(PROPERTY_BYTES_MAX + 1));

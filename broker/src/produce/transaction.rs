@@ -1,6 +1,8 @@
-//! Transactions: carry out what producers decide, ask those that do not.
+//! Transactional messages: applies a producer's commit or rollback, and sends transaction checks
+//! for unresolved half messages.
 //!
-//! Not here: when to ask and when to give up (`state::apply`, by the timers in the log).
+//! `state::apply` uses replicated timers to decide when a check is due and when a transaction is
+//! abandoned.
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -23,17 +25,20 @@ use crate::state::Check;
 use crate::state::CommandReply;
 use crate::state::command::Command;
 
-/// Property of a message in a transaction that a classic client sent: any producer of this group can be asked.
+/// The property that holds the producer group of a remoting client's half message. Any producer in
+/// that group can resolve a transaction check.
 const PRODUCER_GROUP: &str = "PGROUP";
-/// Half messages that producers are asked about at the same time. An unresponsive node stalls each check for a while.
+/// The maximum number of concurrent transaction checks. An unresponsive node stalls each check for
+/// a while.
 const CHECKS_AT_ONCE: usize = 32;
 
-/// Ends a transaction as its producer decided. Refused when it is not known, or ended in another way.
+/// A request to commit or roll back a transaction. It is rejected if the transaction is unknown or
+/// already has the opposite outcome.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct EndTransaction {
     pub(crate) topic: String,
     pub(crate) transaction_id: String,
-    /// Deliver the message, rather than drop it.
+    /// Whether to commit the message rather than roll it back.
     pub(crate) commit: bool,
 }
 
@@ -66,13 +71,14 @@ impl Call for EndTransaction {
         match node.proposer.propose(&command).await? {
             CommandReply::Ended(ended) => Ok(self.check_end(node, topic_id, &ended)?),
             CommandReply::Rejected(rejection) => Err(rejection.into()),
-            other => panic!("the end of a transaction was answered with {other:?}"),
+            other => panic!("unexpected reply to ending a transaction: {other:?}"),
         }
     }
 }
 
 impl EndTransaction {
-    /// Whether the transaction ended as it was decided.
+    /// Checks that the transaction's recorded outcome is the requested one, and updates the
+    /// metrics.
     fn check_end(
         &self,
         node: &Node,
@@ -91,7 +97,7 @@ impl EndTransaction {
         let how = match ended.how() {
             How::Committed => "committed",
             How::RolledBack => "rolled back",
-            How::GivenUp => "rolled back, since no producer answered the last check",
+            How::GivenUp => "rolled back (no producer responded to the last check)",
             How::Unknown => "ended",
         };
         let (transaction_id, how) = (self.transaction_id.clone(), how.to_owned());
@@ -103,8 +109,8 @@ pub(crate) fn count_given_up(node: &Node, topic_id: u32) {
     node.counters.add(Counted::topic(topic_id), &[("raftmq_transactions_given_up_total", 1)]);
 }
 
-/// Asks a producer about each of the half messages, on whichever node one is connected. If none is reached, the next
-/// check asks again.
+/// Sends a transaction check for each half message to a producer, which may be connected to any
+/// node. If no producer is reachable, the next scheduled check tries again.
 pub(crate) async fn check_back(node: Node, checks: Vec<Check>) {
     let checks = futures::stream::iter(checks);
     checks.for_each_concurrent(CHECKS_AT_ONCE, |check| check_one(&node, check)).await;
@@ -116,7 +122,7 @@ async fn check_one(node: &Node, check: Check) {
     let message = match node.read_one(&check.entry).await {
         Ok(message) => message,
         Err(error) => {
-            tracing::error!(%error, topic, "could not read a half message");
+            tracing::error!(%error, topic, "failed to read a half message");
             return;
         }
     };

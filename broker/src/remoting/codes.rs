@@ -1,16 +1,16 @@
-//! The numbers of requests and answers, and which one says why a call was refused.
+//! Maps broker errors to remoting response codes, and request and response codes to metric labels.
 
 pub(super) use raftmq_proto::remoting::codes::*;
 
 use crate::call::Refusal;
 use crate::state::Rejection;
 
-/// Why a request was refused.
+/// The response code and remark of a rejected request (compare `MQBrokerException` in RocketMQ).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Refused {
     pub(super) code: i32,
     pub(super) text: String,
-    /// As metrics call it.
+    /// The outcome label in the request metrics.
     pub(super) outcome: &'static str,
 }
 
@@ -23,7 +23,8 @@ impl Refused {
 impl From<Refusal> for Refused {
     fn from(refusal: Refusal) -> Self {
         let refused = Self::new(code(&refusal), refusal.to_string());
-        // Clients get the code of a broker that fails, but most of these are no fault of the broker.
+        // These response codes suggest a broker failure, but most of the errors are not the
+        // broker's fault, so the metrics use a different outcome.
         match refusal {
             Refusal::OverLimit(_) => Self { outcome: "too_many_requests", ..refused },
             Refusal::Unreadable(_) | Refusal::Rejected(Rejection::TopicMoved) => refused,
@@ -33,7 +34,8 @@ impl From<Refusal> for Refused {
     }
 }
 
-/// What the client sent cannot be understood.
+/// Returns the error for an invalid request. Clients see `SYSTEM_ERROR`, and the metrics count
+/// `bad_request`.
 pub(super) fn malformed(text: impl Into<String>) -> Refused {
     Refused { outcome: "bad_request", ..Refused::new(SYSTEM_ERROR, text.into()) }
 }
@@ -64,7 +66,7 @@ fn code(refusal: &Refusal) -> i32 {
     }
 }
 
-/// A request as metrics call it.
+/// Returns the metric label for a request code.
 pub(super) fn name(code: i32) -> &'static str {
     match code {
         SEND_MESSAGE | SEND_MESSAGE_V2 => "send_message",
@@ -93,7 +95,7 @@ pub(super) fn name(code: i32) -> &'static str {
     }
 }
 
-/// An answer as metrics call it.
+/// Returns the metric label for a response code.
 pub(super) fn outcome(code: i32) -> &'static str {
     match code {
         SUCCESS => "success",

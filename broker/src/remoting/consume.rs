@@ -1,4 +1,7 @@
-//! What classic consumers ask for.
+//! Handlers for pull consumers: pulls, offsets, send-backs and queue locks.
+//!
+//! RocketMQ implements most of these in `PullMessageProcessor`, `ConsumerManageProcessor` and
+//! `AdminBrokerProcessor`.
 
 use std::time::Duration;
 use std::time::Instant;
@@ -38,56 +41,62 @@ use crate::lanes::Filter;
 use crate::node::clients::TopicFilter;
 use crate::service::members::GroupFilter;
 
-/// In the system flag of a pull.
+/// The pull also commits an offset (`PullSysFlag.FLAG_COMMIT_OFFSET`).
 const COMMITS: i64 = 1;
+/// The pull uses long polling (`PullSysFlag.FLAG_SUSPEND`).
 const WAITS: i64 = 2;
+/// The pull includes its filter expression (`PullSysFlag.FLAG_SUBSCRIPTION`).
 const HAS_FILTER: i64 = 4;
 
-/// Longest wait for messages. Clients wait for 10 s longer than they ask for.
+/// The maximum long polling time. Clients time out 10 s after the polling time that they request.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(20);
-/// How much longer than it waits a consumer's request may take.
+/// The time that a pull or pop may take in addition to its long polling time.
 pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(3);
-/// Messages of one answer.
+/// The maximum number of messages in one response.
 const MESSAGES_MAX: usize = 256;
-/// Bytes of an answer after which it takes no more messages.
+/// The body size in bytes above which no more messages are added to a response.
 const ANSWER_BYTES_MAX: usize = 8 << 20;
-/// About how many more bytes a message takes in an answer than in the log.
+/// The approximate number of bytes by which a message is larger in a response than in the log.
 const RECORD_ADDS_BYTES: usize = 128;
-/// Time for making an answer, after which it takes no more messages: some bodies are compressed in another way, while others wait.
+/// The encoding time after which no more messages are added to a response. Some bodies must be
+/// recompressed, which delays other requests.
 const ENCODING_MAX: Duration = Duration::from_millis(50);
 
 impl Session {
-    /// The broker name that a request means: the one that it says, or that of the port to which it came.
+    /// Returns the index of the broker name in `text`, falling back to the broker name of the
+    /// connection's port.
     ///
     /// # Errors
-    /// It says none, and came to the port for all.
+    /// Returns an error if `text` is not a broker name of this broker group and the connection uses
+    /// the shared gRPC port.
     pub(super) fn name_of(&self, text: &str) -> Result<u32, Refused> {
         let said = parse_broker_name(&self.service.node.config.broker_group, text);
         said.or(self.name).ok_or_else(|| {
             malformed(
-                "clients older than 5.0 do not say for which broker a request is, and need ports of their own: set \
-                 remoting_listen at the brokers",
+                "the request has no broker name; clients older than 5.0 need the dedicated \
+                 remoting ports, so set remoting_listen on the brokers",
             )
         })
     }
 
-    /// The queue that a request means.
+    /// Returns the queue that a request addresses.
     pub(super) fn queue(&self, request: &Frame) -> Result<ClientQueue, Refused> {
         let id = queue_id(request.text("queueId"))?;
         Ok(ClientQueue { name: self.name_of(request.text("bname"))?, id })
     }
 }
 
-/// The number of a queue among those of its broker name.
+/// Parses a queue ID within a broker name.
 pub(super) fn queue_id(text: &str) -> Result<u32, Refused> {
-    // The number of the queue in its topic, which counts the queues of all broker names, has 32 bits.
+    // The topic-wide queue ID, which counts the queues of all broker names, must fit in 32 bits.
     let end = u32::MAX / BROKER_NAMES;
     let id = text.parse::<u32>().ok().filter(|id| *id < end);
     id.ok_or_else(|| {
-        malformed(format!("a queue id is a number from 0 to {}, not {text:?}", end - 1))
+        malformed(format!("the queue ID must be a number from 0 to {}, not {text:?}", end - 1))
     })
 }
 
+/// Handles `PULL_MESSAGE` and `LITE_PULL_MESSAGE` (`PullMessageRequestHeader`).
 pub(super) async fn pull(
     session: &Session,
     caller: &Caller,
@@ -104,7 +113,8 @@ pub(super) async fn pull(
         (request.text("topic").to_owned(), request.text("consumerGroup").to_owned());
     let mut offset = request.number("queueOffset").unwrap_or(0);
     if offset < 0 {
-        // Java clients before 5.0 read a queue in order even if they could not learn how far their group is.
+        // Orderly Java consumers before 5.0 pull with a negative offset if they failed to fetch the
+        // committed offset.
         offset = match group_offset(session, &caller, request).await {
             Ok(known) => known as i64,
             Err(refused) if refused.code == codes::QUERY_NOT_FOUND => offset,
@@ -120,7 +130,7 @@ pub(super) async fn pull(
             None if flags & HAS_FILTER != 0 => {
                 parse(request.text("expressionType") == SQL, request.text("subscription")).await?
             }
-            // What a consumer gave back has passed its filter.
+            // Messages in a retry topic have already passed the consumer's filter.
             None => Filter::All,
         },
         topic,
@@ -143,7 +153,8 @@ pub(super) async fn pull(
     };
     let pulled = tokio::select! {
         biased;
-        // It would pass over what the new filter wants.
+        // The subscription changed. Continuing with the old filter would skip messages that match
+        // the new one.
         () = changed => {
             let offset = pull.offset.max(0) as u64;
             let frame = request.response(codes::PULL_RETRY_IMMEDIATELY);
@@ -154,7 +165,8 @@ pub(super) async fn pull(
     match pulled {
         Ok(pulled) => Ok(pulled_frame(session, request, &pull, pulled)),
         Err(Refusal::OffsetOutside { offset, min, max }) => {
-            // A queue that begins at 0 and is shorter than the consumer knows it is a new one.
+            // If the queue starts at 0 and ends before the consumer's offset, it was recreated, so
+            // restart at the beginning.
             let next = if offset < min as i64 || min == 0 { min } else { max };
             Ok(with_offsets(request.response(codes::PULL_OFFSET_MOVED), next, min, max))
         }
@@ -162,7 +174,8 @@ pub(super) async fn pull(
     }
 }
 
-/// With which filter the members of a group read a topic, where a pull does not say it.
+/// Returns the group's filter for the topic, as reported in heartbeats. Returns `None` if the pull
+/// includes a filter or reads a retry topic.
 async fn group_filter(
     session: &Session,
     caller: &Caller,
@@ -181,22 +194,22 @@ async fn group_filter(
     let asked = GroupFilter { topic: topic.to_owned(), group: group.to_owned() };
     let known = session.service.call(caller, &asked).await?.ok_or_else(|| {
         let text =
-            format!("no member of consumer group {group} has said how it reads topic {topic}");
+            format!("no member of consumer group {group} has subscribed to topic {topic}");
         Refused::new(codes::SUBSCRIPTION_NOT_EXIST, text)
     })?;
     if !is_new(&known) {
-        let text = format!("the client has not said yet how it reads topic {topic} now");
+        let text = format!("the latest subscription to topic {topic} has not been received yet");
         return Err(Refused::new(codes::SUBSCRIPTION_NOT_LATEST, text));
     }
     Ok(Some(known))
 }
 
-/// Type of expressions that are conditions.
+/// The expression type of SQL filters (`ExpressionType.SQL92` in RocketMQ).
 pub(super) const SQL: &str = "SQL92";
 
 pub(super) async fn parse(is_sql: bool, expression: &str) -> Result<Filter, Refused> {
     if expression.len() > EXPRESSION_BYTES_MAX {
-        let text = format!("the filter expression has more than {EXPRESSION_BYTES_MAX} bytes");
+        let text = format!("the filter expression exceeds {EXPRESSION_BYTES_MAX} bytes");
         return Err(Refusal::Filter(text).into());
     }
     let filter_type = if is_sql { FilterType::Sql } else { FilterType::Tag };
@@ -217,7 +230,7 @@ fn pulled_frame(session: &Session, request: &Frame, pull: &Pull, pulled: Pulled)
     }
     let code = match messages.is_empty() {
         false => codes::SUCCESS,
-        // Nothing passed the filter.
+        // Messages were scanned, but none matched the filter.
         true if next_offset as i64 > pull.offset => codes::PULL_RETRY_IMMEDIATELY,
         true => codes::PULL_NOT_FOUND,
     };
@@ -225,7 +238,7 @@ fn pulled_frame(session: &Session, request: &Frame, pull: &Pull, pulled: Pulled)
     frame.with_body(body)
 }
 
-/// Adds a message to the body of an answer.
+/// Appends a message to a response body.
 pub(super) fn encode(
     session: &Session,
     topic: &str,
@@ -236,7 +249,7 @@ pub(super) fn encode(
     record(session, topic, topic_id, placed).encode(body);
 }
 
-/// A message as it lies in a queue.
+/// Converts a queued message to a remoting record with its physical offset.
 pub(super) fn record(
     session: &Session,
     topic: &str,
@@ -257,12 +270,15 @@ pub(super) fn record(
     message::to_client(placed, &at)
 }
 
+/// Adds the required fields of `PullMessageResponseHeader`.
 fn with_offsets(frame: Frame, next: u64, min: u64, max: u64) -> Frame {
     let frame = frame.with("nextBeginOffset", next).with("minOffset", min).with("maxOffset", max);
-    // The address that has id 0 is the only one.
+    // Each broker name has a single address, with broker ID 0.
     frame.with("suggestWhichBrokerId", 0)
 }
 
+/// Handles `CONSUMER_SEND_MSG_BACK` (`ConsumerSendMsgBackRequestHeader`), which schedules a failed
+/// message for a retry.
 pub(super) async fn give_back(
     session: &Session,
     caller: &Caller,
@@ -270,9 +286,9 @@ pub(super) async fn give_back(
 ) -> Result<Frame, Refused> {
     let group = request.text("group").to_owned();
     let position = request.number("offset").and_then(PhysicalOffset::parse);
-    let position = position.ok_or_else(|| malformed("the offset names no message"))?;
+    let position = position.ok_or_else(|| malformed("the physical offset is missing or invalid"))?;
     let give_back = GiveBack {
-        // What comes from the retries is given back under the name of its first topic.
+        // For a message from the retry topic, clients send the original topic name instead.
         topic: match position.is_retry {
             true => names::retry_topic(&group),
             false => request.text("originTopic").to_owned(),
@@ -291,7 +307,8 @@ pub(super) async fn give_back(
     Ok(request.response(codes::SUCCESS))
 }
 
-/// How far a group is in a queue.
+/// Handles `QUERY_CONSUMER_OFFSET` (`QueryConsumerOffsetRequestHeader`) and returns the group's
+/// committed offset in a queue.
 pub(super) async fn offset(
     session: &Session,
     caller: &Caller,
@@ -303,16 +320,21 @@ pub(super) async fn offset(
     }
 }
 
-/// Many clients take every refusal for "the group has no offset": they would pass over messages, or read all again. An
-/// answer without a usable offset makes them ask again later.
+/// Converts a transient failure of an offset query into a response that makes the client retry
+/// later.
+///
+/// Many clients interpret any error as "the group has no offset", and would then skip messages or
+/// consume the queue from the start. They do retry after a successful response without a usable
+/// offset.
 fn no_offset(request: &Frame, refused: Refused) -> Result<Frame, Refused> {
     if refused.code != codes::SERVICE_NOT_AVAILABLE {
         return Err(refused);
     }
     match request.language.as_str() {
-        // Before 5.0. Lite pull consumers would remember a number.
+        // This targets Java clients before 5.0. The offset is omitted because lite pull consumers
+        // would cache any number.
         "JAVA" => Ok(request.refusal(codes::SUCCESS, refused.text)),
-        // In C++ all, in Go those before 2.1.1.
+        // This targets all C++ clients, and Go clients before 2.1.1.
         "CPP" | "GO" => Ok(request.refusal(codes::SUCCESS, refused.text).with("offset", -2)),
         _ => Err(refused),
     }
@@ -328,6 +350,7 @@ async fn group_offset(session: &Session, caller: &Caller, request: &Frame) -> Re
     Ok(session.service.call(caller, &get).await?)
 }
 
+/// Handles `UPDATE_CONSUMER_OFFSET` (`UpdateConsumerOffsetRequestHeader`).
 pub(super) async fn commit(
     session: &Session,
     caller: &Caller,
@@ -344,6 +367,8 @@ pub(super) async fn commit(
     Ok(request.response(codes::SUCCESS))
 }
 
+/// Handles `GET_MIN_OFFSET`, `GET_MAX_OFFSET` and `SEARCH_OFFSET_BY_TIMESTAMP`
+/// (`GetMinOffsetRequestHeader`, `GetMaxOffsetRequestHeader` and `SearchOffsetRequestHeader`).
 pub(super) async fn query_offset(
     session: &Session,
     caller: &Caller,
@@ -363,6 +388,7 @@ pub(super) async fn query_offset(
     Ok(request.response(codes::SUCCESS).with("offset", offset))
 }
 
+/// Handles `VIEW_MESSAGE_BY_ID` (`ViewMessageRequestHeader`).
 pub(super) async fn view(
     session: &Session,
     caller: &Caller,
@@ -373,14 +399,15 @@ pub(super) async fn view(
     Ok(request.response(codes::SUCCESS).with_body(body))
 }
 
-/// A message by its physical offset, as this node has it. The topic may be empty.
+/// Reads and encodes the message at a physical offset from this node's log. If `topic` is empty,
+/// all candidate topics are tried.
 pub(super) async fn stored(
     session: &Session,
     caller: &Caller,
     position: Option<PhysicalOffset>,
     topic: &str,
 ) -> Result<Vec<u8>, Refused> {
-    let position = position.ok_or_else(|| malformed("the offset names no message"))?;
+    let position = position.ok_or_else(|| malformed("the physical offset is missing or invalid"))?;
     let topics = match topic {
         "" => position.topics(&session.service.node),
         topic => vec![topic.to_owned()],
@@ -393,10 +420,11 @@ pub(super) async fn stored(
             return Ok(body);
         }
     }
-    Err(malformed("there is no such message"))
+    Err(malformed("no message exists at this physical offset"))
 }
 
-/// Adds the message at a queue id and offset, if this node has it.
+/// Appends the message at a queue ID and offset to `body`. Does nothing if this node cannot read
+/// the message.
 pub(super) async fn encode_at(
     session: &Session,
     topic: &str,
@@ -412,7 +440,7 @@ pub(super) async fn encode_at(
     }
 }
 
-/// A queue as clients name it.
+/// A queue in a JSON body (`MessageQueue` in RocketMQ).
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct MessageQueue {
@@ -421,6 +449,8 @@ struct MessageQueue {
     queue_id: u32,
 }
 
+/// The body of a lock or unlock request (`LockBatchRequestBody` and `UnlockBatchRequestBody` in
+/// RocketMQ).
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Lock {
@@ -429,7 +459,7 @@ struct Lock {
     mq_set: Vec<MessageQueue>,
 }
 
-/// Gives the client queues for itself, or takes them back.
+/// Handles `LOCK_BATCH_MQ` and `UNLOCK_BATCH_MQ`, and returns a `LockBatchResponseBody`.
 pub(super) async fn lock(
     session: &Session,
     caller: &Caller,
@@ -453,7 +483,7 @@ pub(super) async fn lock(
     Ok(request.response(codes::SUCCESS).with_body(body))
 }
 
-/// See [`crate::fuzzing::json_body`].
+/// Runs this module's JSON body parser on `body`, for [`crate::fuzzing::json_body`].
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) fn fuzz(body: &[u8]) {
     let _ = super::json::<Lock>(body);
@@ -463,7 +493,7 @@ pub(super) fn fuzz(body: &[u8]) {
 mod tests {
     use super::*;
 
-    /// All nodes keep the filters of consumers to which the broker hands messages.
+    /// The limit matters because every node stores the filters of pop consumers.
     #[tokio::test]
     async fn a_filter_is_no_longer_than_that_of_other_clients() {
         let is_taken = async |bytes: usize| parse(false, &"a".repeat(bytes)).await.is_ok();

@@ -1,4 +1,8 @@
-//! Who classic clients are, and what they are told.
+//! Registration and group membership of remoting clients, and the notifications that the broker
+//! sends to them.
+//!
+//! RocketMQ implements these in `ClientManageProcessor`, `ConsumerManageProcessor` and
+//! `Broker2Client`.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -36,12 +40,15 @@ use crate::node::notices::Notice;
 use crate::node::notices::Question;
 use crate::service::members::Members;
 
-/// Groups, or topics of one group, that a client may name in a heartbeat.
+/// The maximum number of consumer groups, producer groups, or subscriptions per group in a
+/// heartbeat.
 const NAMED_MAX: usize = 4096;
-/// How long a heartbeat may take that was sent before a request to another node. Clients wait for a second.
+/// The maximum wait for a heartbeat that the client sent to another node before this request.
+/// Clients time out after 1 s.
 const INTRODUCED_WITHIN: Duration = Duration::from_millis(800);
 const INTRODUCED_PAUSE: Duration = Duration::from_millis(20);
 
+/// The body of a `HEART_BEAT` request (`HeartbeatData` in RocketMQ).
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Heartbeat {
@@ -53,55 +60,61 @@ struct Heartbeat {
     consumer_data_set: Vec<Consumer>,
 }
 
+/// A producer group in a heartbeat (`ProducerData` in RocketMQ).
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Producer {
     group_name: String,
 }
 
+/// A consumer group in a heartbeat (`ConsumerData` in RocketMQ).
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Consumer {
     group_name: String,
-    /// The name of a constant, or its number, as in the next two.
+    /// The name or ordinal of a `ConsumeType` constant.
     #[serde(default)]
     consume_type: Option<Scalar>,
+    /// The name or ordinal of a `MessageModel` constant.
     #[serde(default)]
     message_model: Option<Scalar>,
+    /// The name or ordinal of a `ConsumeFromWhere` constant.
     #[serde(default)]
     consume_from_where: Option<Scalar>,
     #[serde(default)]
     subscription_data_set: Vec<Subscription>,
 }
 
+/// A consumer's subscription to one topic (`SubscriptionData` in RocketMQ).
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Subscription {
     topic: String,
     #[serde(default)]
     sub_string: String,
-    /// A number. Clients in C++ send it as text.
+    /// The version number of the subscription. C++ clients send it as a string.
     #[serde(default)]
     sub_version: Option<Scalar>,
     #[serde(default)]
     expression_type: Option<String>,
 }
 
-/// A value that some clients send as a number and others as a text. Not any JSON, which can take a hundred times its bytes.
+/// A value that some clients send as a number and others as a string. An arbitrary JSON value is
+/// not accepted, because it can take a hundred times its encoded size in memory.
 enum Scalar {
     Number(i64),
     Text(String),
 }
 
 impl<'de> Deserialize<'de> for Scalar {
-    // An untagged enum would first copy whatever comes.
+    // A derived untagged enum would first buffer the whole input value.
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Visitor;
         impl serde::de::Visitor<'_> for Visitor {
             type Value = Scalar;
 
             fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.write_str("a text or a whole number")
+                f.write_str("a string or an integer")
             }
 
             fn visit_str<E>(self, text: &str) -> Result<Scalar, E> {
@@ -126,7 +139,8 @@ impl Subscription {
     }
 }
 
-/// Whether a client chose the constant with this name. Clients in C++ send its number instead.
+/// Returns whether `chosen` is the Java enum constant with the given name. C++ clients send the
+/// ordinal instead.
 fn is(chosen: &Option<Scalar>, name: &str, number: i64) -> bool {
     match chosen {
         Some(Scalar::Number(chosen)) => *chosen == number,
@@ -158,7 +172,7 @@ impl Consumer {
                 _ => Start::Last,
             },
             filters: filters.collect(),
-            // Said by another request.
+            // Pop mode is set later, by an assignment or pop request.
             receives: false,
             since_ms: 0,
         };
@@ -166,7 +180,8 @@ impl Consumer {
     }
 }
 
-/// The client says what it is, every 30 s. Its groups come into being with that, where the configuration says so.
+/// Handles `HEART_BEAT`, which clients send every 30 s. Missing consumer groups are created if
+/// automatic group creation is enabled.
 pub(super) async fn heartbeat(
     session: &Session,
     caller: &Caller,
@@ -179,7 +194,7 @@ pub(super) async fn heartbeat(
     for group in groups.keys() {
         let subject = Subject::group(group);
         match session.service.ensure(caller, subject).await {
-            // Its pulls are told so.
+            // A missing group is reported when the client pulls.
             Ok(()) | Err(Refusal::GroupNotFound(_)) => (),
             Err(refusal) => return Err(refusal.into()),
         }
@@ -191,7 +206,8 @@ pub(super) async fn heartbeat(
     Ok(request.response(codes::SUCCESS))
 }
 
-/// A producer asks for an answer and names itself, perhaps before its first heartbeat: Go's comes after 30 s.
+/// Registers the sender of a request-reply message so that the reply can reach it. The message may
+/// precede the first heartbeat, which the Go client sends only after 30 s.
 pub(super) fn sender(
     session: &Session,
     caller: &Caller,
@@ -208,7 +224,7 @@ pub(super) fn sender(
     introduce(session, caller, client_id, language(request), profile)
 }
 
-/// What the client is that sent this request.
+/// Builds the profile of the client that sent `request`.
 fn profile(
     session: &Session,
     request: &Frame,
@@ -238,28 +254,30 @@ fn introduce(
     Ok(session.service.heartbeat(&caller, profile, || session.identify(&caller))?)
 }
 
-/// Whether a name is short and safe to show to operators: control characters could take control of a terminal.
+/// Returns whether a name is short and safe to display. Control characters could inject escape
+/// sequences into an admin's terminal.
 fn is_name(text: &str) -> bool {
     text.len() <= LABEL_BYTES_MAX && !has_control(text)
 }
 
-/// A heartbeat is kept in memory for as long as the client lives.
+/// Validates the names and sizes in a heartbeat, whose content stays in memory for the lifetime of
+/// the client.
 fn check(heartbeat: &Heartbeat) -> Result<(), Refused> {
     let consumers = &heartbeat.consumer_data_set;
     let topics = consumers.iter().map(|consumer| consumer.subscription_data_set.len());
     let named = topics.chain([consumers.len(), heartbeat.producer_data_set.len()]).max();
     if heartbeat.client_id.is_empty() || !is_name(&heartbeat.client_id) {
         return Err(malformed(format!(
-            "a client id has 1 to {LABEL_BYTES_MAX} bytes, and no control characters"
+            "invalid client ID: expected 1 to {LABEL_BYTES_MAX} bytes without control characters"
         )));
     }
     if named > Some(NAMED_MAX) {
-        return Err(malformed(format!("more than {NAMED_MAX} groups or topics")));
+        return Err(malformed(format!("the heartbeat has more than {NAMED_MAX} groups or topics")));
     }
     let subscriptions = consumers.iter().flat_map(|consumer| &consumer.subscription_data_set);
     for subscription in subscriptions {
         if subscription.sub_string.len() > EXPRESSION_BYTES_MAX {
-            let text = format!("a filter expression of more than {EXPRESSION_BYTES_MAX} bytes");
+            let text = format!("the filter expression exceeds {EXPRESSION_BYTES_MAX} bytes");
             return Err(malformed(text));
         }
         crate::service::check_names(Subject::topic(&subscription.topic))?;
@@ -267,19 +285,22 @@ fn check(heartbeat: &Heartbeat) -> Result<(), Refused> {
     let groups = heartbeat.producer_data_set.iter().map(|producer| producer.group_name.as_str());
     if !groups.into_iter().all(is_name) {
         return Err(malformed(format!(
-            "the name of a producer group has more than {LABEL_BYTES_MAX} bytes, or control characters"
+            "invalid producer group name: expected at most {LABEL_BYTES_MAX} bytes without \
+             control characters"
         )));
     }
     Ok(())
 }
 
-/// The language of a client, `unknown` unless it is a known one: it becomes a label of metrics.
+/// Returns the client's language, or `unknown` for an unrecognized value. This bounds the
+/// cardinality of the metric label.
 fn language(request: &Frame) -> &'static str {
     const KNOWN: [&str; 8] = ["JAVA", "CPP", "DOTNET", "PYTHON", "GO", "PHP", "RUST", "NODE_JS"];
     KNOWN.into_iter().find(|known| *known == request.language).unwrap_or("unknown")
 }
 
-/// The client ends one of its producers or consumers.
+/// Handles `UNREGISTER_CLIENT` (`UnregisterClientRequestHeader`), which removes one producer or
+/// consumer of a client.
 pub(super) async fn unregister(
     session: &Session,
     caller: &Caller,
@@ -300,7 +321,8 @@ pub(super) async fn unregister(
     Ok(request.response(codes::SUCCESS))
 }
 
-/// The client does not divide the queues of a group with others: the broker hands it messages.
+/// Registers the client as a pop consumer of `group`, which excludes it from client-side
+/// rebalancing.
 pub(super) async fn receives(
     session: &Session,
     caller: &Caller,
@@ -309,11 +331,13 @@ pub(super) async fn receives(
     group: &str,
 ) -> Result<(), Refused> {
     let clients = &session.service.node.clients;
-    // It asks for each of its topics, and its profile has all of them.
+    // The client requests an assignment for each of its topics, but one registration covers all of
+    // them.
     if clients.is_handed(client_id, group) {
         return Ok(());
     }
-    // It says what it is to one node after the other, and asks this at any.
+    // The client sends heartbeats to the nodes sequentially and this request to any node, so the
+    // heartbeat may not have arrived yet.
     let known = async {
         loop {
             match clients.profile(client_id) {
@@ -324,7 +348,7 @@ pub(super) async fn receives(
     };
     let known = tokio::time::timeout(INTRODUCED_WITHIN, known).await;
     let mut profile = known.map_err(|_| {
-        malformed(format!("client {client_id} has not said that it consumes in group {group}"))
+        malformed(format!("client {client_id} has not sent a heartbeat for consumer group {group}"))
     })?;
     let member = profile.groups.entry(group.to_owned()).or_default();
     if !member.receives {
@@ -335,7 +359,8 @@ pub(super) async fn receives(
     Ok(())
 }
 
-/// A consumer asks whether its filters can be used, before it starts.
+/// Handles `CHECK_CLIENT_CONFIG` (`CheckClientRequestBody`), with which a consumer validates its
+/// filter before it starts.
 pub(super) async fn check_config(request: &Frame) -> Result<Frame, Refused> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
@@ -349,7 +374,8 @@ pub(super) async fn check_config(request: &Frame) -> Result<Frame, Refused> {
     Ok(request.response(codes::SUCCESS))
 }
 
-/// Those who share the queues of a group.
+/// Handles `GET_CONSUMER_LIST_BY_GROUP` and returns the IDs of the clients that rebalance the
+/// group's queues (`GetConsumerListByGroupResponseBody`).
 pub(super) async fn list(
     session: &Session,
     caller: &Caller,
@@ -358,16 +384,18 @@ pub(super) async fn list(
     let members = Members { group: request.text("consumerGroup").to_owned() };
     let ids = session.service.call(caller, &members).await?;
     if ids.is_empty() {
-        // After a restart of all nodes, members are unknown until their next heartbeat, within 30 s. With an empty list the
-        // client would give up its queues.
+        // After a restart of all nodes, members are unknown for up to 30 s, until their next
+        // heartbeat. An empty list would make the client release its queues, so return an error
+        // instead.
         let Members { group } = members;
-        return Err(malformed(format!("consumer group {group} has no member that is connected")));
+        return Err(malformed(format!("consumer group {group} has no connected members")));
     }
     let body = json!({ "consumerIdList": ids }).to_string();
     Ok(request.response(codes::SUCCESS).with_body(body))
 }
 
-/// A notice in the form of this protocol; `None`: classic clients are not told that, or not this one.
+/// Encodes a notification as a request to the client. Returns `None` if the protocol has no
+/// equivalent or the client is not authorized to see it.
 pub(super) fn notice(session: &Session, notice: Notice) -> Option<Frame> {
     match notice {
         Notice::CheckTransaction { transaction_id, message } => session
@@ -391,9 +419,11 @@ pub(super) fn notice(session: &Session, notice: Notice) -> Option<Frame> {
     }
 }
 
+/// Builds a `CHECK_TRANSACTION_STATE` request (`CheckTransactionStateRequestHeader`) with the half
+/// message as its body.
 fn check_transaction(session: &Session, transaction_id: &str, message: Record) -> Frame {
     let topic = message.topic.clone();
-    // The producer answers with the offset, for which the topic is enough.
+    // The producer echoes the physical offset, which only needs to identify the topic.
     let topic_id = session.service.node.topic_id(&topic).unwrap_or(0);
     let stored_ms = message.born_ms.unwrap_or(0);
     let placed = Placed { message, queue_id: 0, offset: 0, stored_ms, is_dead_letter: false };
@@ -401,8 +431,9 @@ fn check_transaction(session: &Session, transaction_id: &str, message: Record) -
     let (mut half, mut body) =
         (super::consume::record(session, &topic, topic_id, &placed), Vec::new());
     if placed.message.message_id != transaction_id {
-        // Go answers with this id, and not with that in the header. In a message object that was filled again, it is still
-        // that of the previous transaction.
+        // The Go client responds with this property rather than the ID in the header. If the
+        // application reused a message object, the property still holds the previous transaction's
+        // ID.
         super::message::add_property(&mut half.properties, "__transactionId__", transaction_id);
     }
     half.encode(&mut body);
@@ -416,6 +447,7 @@ fn check_transaction(session: &Session, transaction_id: &str, message: Record) -
     request.one_way().with_body(body)
 }
 
+/// Builds a `PUSH_REPLY_MESSAGE_TO_CLIENT` request (`ReplyMessageRequestHeader`).
 fn push_reply(session: &Session, reply: Record, sent_ms: u64) -> Frame {
     let (topic, born_ms) = (reply.topic.clone(), reply.born_ms.unwrap_or(sent_ms));
     let born_host = reply.born_host.clone();
@@ -435,7 +467,7 @@ fn push_reply(session: &Session, reply: Record, sent_ms: u64) -> Frame {
     };
     let record = message::to_client(&placed, &at);
     let request = Frame::request(codes::PUSH_REPLY_MESSAGE_TO_CLIENT)
-        // Java clients insist on these three, and use none of them.
+        // Java clients require these three fields but do not use them.
         .with("producerGroup", "")
         .with("defaultTopic", "")
         .with("defaultTopicQueueNums", 0)
@@ -451,7 +483,7 @@ fn push_reply(session: &Session, reply: Record, sent_ms: u64) -> Frame {
     request.one_way().with_body(record.body)
 }
 
-/// See [`crate::fuzzing::json_body`].
+/// Runs this module's JSON body parser on `body`, for [`crate::fuzzing::json_body`].
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) fn fuzz(body: &[u8]) {
     if let Ok(heartbeat) = super::json::<Heartbeat>(body) {

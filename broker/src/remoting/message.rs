@@ -1,7 +1,8 @@
-//! Messages of classic clients, and as the log has them.
+//! Converts between remoting messages and log records.
 //!
-//! What RocketMQ keeps under reserved names of properties has fields of its own in the log, as far as the gRPC API knows it
-//! too; the rest stays with the properties.
+//! RocketMQ stores message metadata in reserved properties (`MessageConst`). Metadata that also
+//! exists in the gRPC API becomes a typed field of the log record. All other properties are stored
+//! unchanged.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -26,16 +27,18 @@ use crate::produce::message;
 use crate::produce::message::SHARDING_KEY;
 use crate::produce::message::message_type;
 
-/// In the system flag: how the body is compressed, and that it is; and that the message is half of a transaction.
+/// The system flag for a compressed body (`MessageSysFlag.COMPRESSED_FLAG`).
 const COMPRESSED: i32 = 1;
+/// The bit position of the compression type in the system flag.
 const COMPRESSION_SHIFT: u32 = 8;
+/// The system flag for a half message (`MessageSysFlag.TRANSACTION_PREPARED_TYPE`).
 const PREPARED: i32 = 4;
 
-/// Properties that the broker adds, the least important first.
+/// The properties that the broker adds on delivery, in ascending order of importance.
 const ADDED: [&str; 5] =
     ["CLUSTER", "ORIGIN_MESSAGE_ID", "DLQ_ORIGIN_MESSAGE_ID", "DLQ_ORIGIN_TOPIC", "RETRY_TOPIC"];
 
-/// A message as it was sent.
+/// A message as received from a producer.
 pub(super) struct Sent<'a> {
     pub(super) topic: &'a str,
     pub(super) body: Bytes,
@@ -44,21 +47,23 @@ pub(super) struct Sent<'a> {
     pub(super) system_flag: i32,
     pub(super) born_ms: Option<u64>,
     pub(super) retries: u32,
-    /// A dead letter is delivered at once, also when it had a delay.
+    /// Whether the message goes to a dead-letter topic, in which case any delay is ignored.
     pub(super) is_dead_letter: bool,
-    /// Both as `host:port`.
+    /// The producer's address as `host:port`.
     pub(super) client: &'a str,
+    /// This node's address as `host:port`.
     pub(super) node: &'a str,
-    /// Where the client gave it no id.
+    /// The message ID to use if the client did not set `UNIQ_KEY`.
     pub(super) id: &'a dyn Display,
 }
 
-/// What is stored of a message.
+/// Converts a producer's message to a log record.
 pub(super) fn from_client(sent: Sent<'_>) -> Record {
     let mut properties = properties::parse(sent.properties);
     let mut take = |name: &str| properties.remove(name).filter(|value| !value.is_empty());
-    // Of a message on its way to be tried again, which the client sends itself. Elsewhere it could name a topic to which the
-    // client may not write, and a dead letter goes back there.
+    // `RETRY_TOPIC` is honored only when a client sends a message to a retry topic itself.
+    // Elsewhere it could name a topic that the client may not write to, and a dead letter would be
+    // redriven there.
     let first_topic = take("RETRY_TOPIC").filter(|_| sent.topic.starts_with(names::RETRY_PREFIX));
     let topic = first_topic.unwrap_or_else(|| sent.topic.to_owned());
     let keys = take("KEYS").unwrap_or_default();
@@ -69,12 +74,12 @@ pub(super) fn from_client(sent: Sent<'_>) -> Record {
     let (deliver_at_ms, deliver_after_ms) = match due {
         None => (None, 0),
         Some(Due::At(at_ms)) => (Some(at_ms), 0),
-        // The clock of this node may be wrong.
+        // Keep the relative delay too, because this node's clock may be wrong.
         Some(Due::After(after_ms)) => (Some(clock::now_ms().saturating_add(after_ms)), after_ms),
     };
     take("WAIT");
     let copy_born_ms = take(names::COPY_BORN_MS).and_then(|text| text.parse::<u64>().ok());
-    // RocketMQ accepts every number here: an invalid time is left out.
+    // RocketMQ accepts any born time, so an invalid one is dropped rather than rejected.
     let is_valid = |time_ms: &u64| (1..=TIME_MS_MAX).contains(time_ms);
     let mut message = wire::Message {
         topic,
@@ -98,7 +103,8 @@ pub(super) fn from_client(sent: Sent<'_>) -> Record {
         flag: sent.flag,
         properties: Default::default(),
     };
-    // For gRPC consumers it is what keeps messages in order. They have no other kind of message with an order.
+    // The sharding key becomes the message group, which orders messages for gRPC consumers. In the
+    // gRPC API, delayed and transactional messages cannot have one.
     let is_message_group = |text: &String| text.len() <= MESSAGE_GROUP_BYTES_MAX && !is_half;
     if deliver_at_ms.is_none() && properties.get(SHARDING_KEY).is_some_and(is_message_group) {
         message.message_group = properties.remove(SHARDING_KEY);
@@ -108,11 +114,11 @@ pub(super) fn from_client(sent: Sent<'_>) -> Record {
     Record::new(message)
 }
 
-/// When a message is to be delivered.
+/// The requested delivery time of a delayed message.
 enum Due {
-    /// In milliseconds since 1970.
+    /// An absolute time, as Unix time in milliseconds.
     At(u64),
-    /// In milliseconds from now.
+    /// A delay in milliseconds from now.
     After(u64),
 }
 
@@ -136,7 +142,7 @@ fn encoding(system_flag: i32) -> Encoding {
         (0, _) => Encoding::Identity,
         (_, 1) => Encoding::Lz4,
         (_, 2) => Encoding::Zstd,
-        // Older clients do not say how.
+        // Older clients do not set a compression type and always use zlib.
         _ => Encoding::Zlib,
     }
 }
@@ -151,22 +157,23 @@ fn system_flag(encoding: Encoding) -> i32 {
     COMPRESSED | method << COMPRESSION_SHIFT
 }
 
-/// Where a message lies, in the numbers of the client.
+/// The location of a message as a remoting client sees it.
 pub(super) struct At<'a> {
     pub(super) topic: &'a str,
     pub(super) queue_id: u32,
     pub(super) physical_offset: i64,
-    /// Where the node is that answers.
+    /// The address of the responding node.
     pub(super) node: SocketAddr,
     pub(super) cluster: &'a str,
 }
 
-/// A message in a queue, as its consumers get it.
+/// Converts a queued message to the record that remoting consumers receive.
 pub(super) fn to_client(placed: &Placed, at: &At<'_>) -> record::Record {
     let message = &*placed.message;
     let as_it_came = || (message.body_encoding(), message.body.clone());
     let (encoding, body) = match message.body_encoding() {
-        // What cannot be decompressed goes as it came.
+        // Remoting clients do not support gzip. A body that fails to decompress is delivered
+        // unchanged.
         Encoding::Gzip => compression::without_gzip(message).unwrap_or_else(|_| as_it_came()),
         _ => as_it_came(),
     };
@@ -189,7 +196,8 @@ pub(super) fn to_client(placed: &Placed, at: &At<'_>) -> record::Record {
     }
 }
 
-/// How often a message was given back. Elsewhere it is a redriven one, whose count restarts.
+/// Returns the retry count to report. Outside retry and dead-letter topics it is 0, because the
+/// count of a redriven message restarts.
 fn retries(message: &wire::Message, topic: &str) -> u32 {
     if names::group_of_topic(topic).is_some() { message.retries } else { 0 }
 }
@@ -199,7 +207,7 @@ fn properties_text(placed: &Placed, at: &At<'_>) -> String {
     let keys = message.keys.iter().filter(|key| !key.is_empty()).map(String::as_str);
     let keys = Vec::from_iter(keys).join(" ");
     let mut all: BTreeMap<&str, &str> = message::properties(message, &keys).collect();
-    // With it a consumer finds the way back of an answer.
+    // Consumers derive the reply topic from this property.
     all.insert("CLUSTER", at.cluster);
     if placed.is_dead_letter {
         all.insert("DLQ_ORIGIN_TOPIC", &message.topic);
@@ -208,11 +216,13 @@ fn properties_text(placed: &Placed, at: &At<'_>) -> String {
         all.insert("RETRY_TOPIC", &message.topic);
         all.insert("ORIGIN_MESSAGE_ID", &message.message_id);
     }
-    // Without those that were added it fits: that was checked when the message was sent.
+    // The properties always fit without the broker's additions, because their size was checked on
+    // send.
     fitting(all, PROPERTY_BYTES_MAX)
 }
 
-/// Adds a property that a consumer cannot do without. `false`: there is no room for it.
+/// Appends a required property, dropping broker-added properties if necessary. Returns `false` if
+/// it still does not fit.
 pub(super) fn add_property(text: &mut String, name: &str, value: &str) -> bool {
     let added = properties::to_text([(name, value)]);
     let bytes_max = PROPERTY_BYTES_MAX.saturating_sub(added.len());
@@ -228,7 +238,8 @@ pub(super) fn add_property(text: &mut String, name: &str, value: &str) -> bool {
     has_room
 }
 
-/// Properties as text. While that is longer than `bytes_max`, properties that the broker added are left out.
+/// Encodes the properties, dropping broker-added ones until the result fits in `bytes_max` or none
+/// are left.
 fn fitting(mut all: BTreeMap<&str, &str>, bytes_max: usize) -> String {
     let mut added = ADDED.into_iter();
     loop {

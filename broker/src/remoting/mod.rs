@@ -1,11 +1,28 @@
-//! The remoting protocol of RocketMQ 4, for classic clients: each request is decoded, handed to the service, and its answer
-//! encoded.
+//! The broker's front end for the remoting protocol, which RocketMQ 4 clients and the RocketMQ
+//! admin tools use.
 //!
-//! A classic client knows a group of nodes as a fixed number of brokers, each with queues of its own, and an address that
-//! moves (`raftmq_proto::remoting::route`). Clients older than 5.0 do not say for which broker a request is, so each has
-//! a port of its own at every node.
+//! This module decodes each request, translates it for the protocol-independent `Service`, and
+//! encodes the response. The wire formats are in `raftmq_proto::remoting`.
 //!
-//! Not here: frames (`raftmq_proto::remoting`), name servers (`namesrv`).
+//! # Broker names
+//!
+//! A remoting client sees a broker group as a fixed number of brokers. Each broker name owns a
+//! fixed subset of every topic's queues, and its address can move between nodes (see
+//! `raftmq_proto::remoting::route`). Any node can serve any broker name. Clients older than 5.0 do
+//! not include the broker name in their requests, so every node has a dedicated port for each name.
+//!
+//! # Structure
+//!
+//! `session` owns a connection, authenticates its requests and dispatches them to the handlers in
+//! `produce`, `consume`, `pop`, `members`, `route` and `admin`. A handler returns a response frame
+//! or a `Refused`, which holds a RocketMQ response code.
+//!
+//! # Concurrency
+//!
+//! Each connection has one task that reads requests and writes responses. Requests run in separate
+//! tasks, so responses can be sent in any order. Only the requests that `turns` sequences are
+//! handled in arrival order. Semaphores limit the in-flight requests of a connection, and requests
+//! and unsent responses count against the node's memory budget.
 
 mod admin;
 mod codes;
@@ -32,15 +49,16 @@ use tokio_util::task::TaskTracker;
 use self::codes::Refused;
 use crate::service::Service;
 
-/// Connections that wait to be served, which takes a moment.
+/// The maximum number of connections queued for a session. Each one waits only briefly.
 const WAITING_MAX: usize = 64;
 
-/// Where connections of classic clients go that come to another port than theirs.
+/// Creates the channel through which the gRPC port passes on connections that use the remoting
+/// protocol.
 pub(crate) fn channel() -> (mpsc::Sender<Connection>, mpsc::Receiver<Connection>) {
     mpsc::channel(WAITING_MAX)
 }
 
-/// Serves the clients of the broker name with this number, until `stop`.
+/// Serves the dedicated port of the broker name with the given index until `stop` is cancelled.
 pub(crate) async fn serve(
     service: Service,
     listener: Listener,
@@ -51,7 +69,8 @@ pub(crate) async fn serve(
     serve_all(service, connections, Some(name), stop).await;
 }
 
-/// Serves clients that came to the port of the gRPC API, and must say for which broker a request is.
+/// Serves remoting clients that connected to the gRPC port. The port implies no broker name, so
+/// their requests must include one.
 pub(crate) async fn serve_others(
     service: Service,
     connections: mpsc::Receiver<Connection>,
@@ -60,10 +79,10 @@ pub(crate) async fn serve_others(
     serve_all(service, ReceiverStream::new(connections), None, stop).await;
 }
 
-/// The body of a request.
+/// Parses a JSON request body.
 fn json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refused> {
     serde_json::from_slice(body)
-        .map_err(|error| codes::malformed(format!("the body is not understood: {error}")))
+        .map_err(|error| codes::malformed(format!("invalid request body: {error}")))
 }
 
 async fn serve_all(
@@ -81,7 +100,7 @@ async fn serve_all(
     sessions.wait().await;
 }
 
-/// See [`crate::fuzzing::json_body`].
+/// Runs the JSON body parsers on `body`, for [`crate::fuzzing::json_body`].
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn fuzz(body: &[u8]) {
     admin::fuzz(body);

@@ -1,9 +1,9 @@
-//! Which row of the table of permissions (`service::permissions`) holds for each request of classic clients.
+//! Maps each remoting request code to its entry in the permission table (`service::permissions`).
 
 use super::codes;
 use crate::call::RequestName;
 
-/// The request with this number, and the method whose permission it needs.
+/// Pairs a request code with the service method whose permission the request requires.
 pub(super) fn request_name(code: i32) -> RequestName {
     let method = match code {
         codes::GET_ROUTEINFO_BY_TOPIC => "query_route",
@@ -55,12 +55,12 @@ pub(super) fn request_name(code: i32) -> RequestName {
         | codes::GET_BROKER_RUNTIME_INFO
         | codes::VIEW_BROKER_STATS_DATA
         | codes::GET_BROKER_CONSUME_STATS => "cluster_status",
-        // Asks whatever client it names.
+        // This request can query any client, so it requires a cluster-level permission.
         codes::GET_CONSUMER_RUNNING_INFO => "cluster_status",
         codes::GET_BROKER_CONFIG => "list_settings",
         codes::SET_MESSAGE_REQUEST_MODE => "change_setting",
         codes::AUTH_CREATE_USER..=codes::AUTH_LIST_ACL => "create_user",
-        // In no row: for super users only.
+        // The empty name matches no entry, which restricts the request to super users.
         _ => "",
     };
     RequestName::Code(code, method)

@@ -1,13 +1,18 @@
-//! Physical offsets: one number with which a classic client names a message later, without its topic and queue.
+//! Synthetic physical offsets.
 //!
-//! | bits | what |
+//! Remoting clients refer to a message by a single number, which in RocketMQ is its commit log
+//! offset. RaftMQ packs the message's queue position into that number instead, most significant
+//! bits first:
+//!
+//! | bits | content |
 //! |---|---|
-//! | 11 | the lowest of the topic id |
-//! | 1 | whether it was read from the retries of a consumer group |
-//! | 10 | queue id |
+//! | 11 | low bits of the topic ID |
+//! | 1 | whether the message was read from a retry topic |
+//! | 10 | queue ID |
 //! | 41 | queue offset |
 //!
-//! Most requests name the topic. The others are about one of all whose ids end so.
+//! Most requests also name the topic. For the others, every topic whose ID has the same low bits is
+//! a candidate.
 
 use crate::node::Node;
 
@@ -15,7 +20,7 @@ const OFFSET_BITS: u32 = 41;
 const QUEUE_BITS: u32 = 10;
 const TOPIC_BITS: u32 = 11;
 
-/// A message in a queue.
+/// The queue position that a physical offset encodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PhysicalOffset {
     pub(super) topic_bits: u32,
@@ -26,7 +31,8 @@ pub(super) struct PhysicalOffset {
 
 impl PhysicalOffset {
     pub(super) fn new(topic_id: u32, queue_id: u32, offset: u64) -> Self {
-        // What is in no queue yet has no offset.
+        // Masking also handles a message that is not in a queue yet and therefore has no real
+        // offset.
         let offset = offset & ((1 << OFFSET_BITS) - 1);
         let topic_bits = topic_id & ((1 << TOPIC_BITS) - 1);
         Self { topic_bits, is_retry: false, queue_id, offset }
@@ -39,8 +45,7 @@ impl PhysicalOffset {
             | self.offset) as i64
     }
 
-    /// # Errors
-    /// [`Self::number`] does not make such a number.
+    /// Decodes the result of [`Self::number`]. Returns `None` for a negative number.
     pub(super) fn parse(physical_offset: i64) -> Option<Self> {
         let number = u64::try_from(physical_offset).ok()?;
         let topic = (number >> (OFFSET_BITS + QUEUE_BITS)) as u32;
@@ -48,7 +53,7 @@ impl PhysicalOffset {
         Some(Self { is_retry: topic & 1 == 1, ..Self::new(topic >> 1, queue_id, number) })
     }
 
-    /// Names of the topics that it may be in.
+    /// Returns the names of all topics whose IDs match `topic_bits`.
     pub(super) fn topics(self, node: &Node) -> Vec<String> {
         let state = node.state.read();
         let last = state.topics.last_key_value().map_or(0, |(id, _)| *id);

@@ -1,7 +1,12 @@
-//! Consumers to which the broker hands messages, as it does to those of the gRPC API. RocketMQ calls this POP.
+//! Handlers for pop consumers, to which the broker delivers individual messages as it does to gRPC
+//! consumers.
 //!
-//! Java clients from 5.0 on do so with `setClientRebalance(false)`: they ask for queues of their own, and are told that each of
-//! them gets messages of all. So any number of members shares one queue.
+//! Java clients from 5.0 use pop mode when `setClientRebalance(false)` is set. They request an
+//! assignment, and the broker assigns all queues to every consumer, so any number of consumers can
+//! share a queue.
+//!
+//! The handlers mirror RocketMQ's `QueryAssignmentProcessor`, `PopMessageProcessor`,
+//! `AckMessageProcessor` and `ChangeInvisibleTimeProcessor`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -40,18 +45,22 @@ use crate::consume::Receive;
 use crate::log::clock;
 use crate::node::Node;
 
-/// Messages of one answer.
+/// The maximum number of messages in one response.
 const MESSAGES_MAX: usize = 32;
-/// Clients ask for 60 s, and allow 5 s to 5 minutes.
+/// The default invisible time. Clients also default to 60 s, and allow values from 5 s to 5
+/// minutes.
 const INVISIBLE_DEFAULT_MS: u64 = 60_000;
 const INVISIBLE_MAX_MS: u64 = 12 * 3_600_000;
-/// With more, Java consumers acknowledge an old message that fails, and it would be no dead letter.
+/// The maximum reported retry count. At higher counts, Java consumers acknowledge an old message
+/// that fails, so it would never be dead-lettered.
 const RETRIES_SHOWN_MAX: u32 = 15;
-/// How long a name server may take to tell a route.
+/// The timeout for a route query to a name server.
 const ROUTE_WITHIN: Duration = Duration::from_millis(500);
-/// What a client keeps of a delivery are texts with blanks between them. It reads the first eight.
+/// The index of the receipt handle in the space-separated `POP_CK` property. Clients parse the
+/// first eight items (`ExtraInfoUtil` in RocketMQ) and echo the whole value.
 const RECEIPT_HANDLE: usize = 8;
 
+/// The body of a `QUERY_ASSIGNMENT` request (`QueryAssignmentRequestBody` in RocketMQ).
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Assign {
@@ -60,7 +69,8 @@ struct Assign {
     client_id: String,
 }
 
-/// A consumer asks which queues are its own.
+/// Handles `QUERY_ASSIGNMENT` and returns a `QueryAssignmentResponseBody` that assigns all queues
+/// of every broker name in pop mode.
 pub(super) async fn assign(
     session: &Session,
     caller: &Caller,
@@ -78,7 +88,8 @@ pub(super) async fn assign(
     Ok(request.response(codes::SUCCESS).with_body(body))
 }
 
-/// All that have the topic. Those of other groups of nodes are known to name servers.
+/// Returns all broker names that serve the topic. Other broker groups are discovered through the
+/// name servers.
 async fn broker_names(session: &Session, topic: &str, consumer_group: &str) -> BTreeSet<String> {
     let node = &session.service.node;
     let mut broker_groups = BTreeSet::from([node.config.broker_group.clone()]);
@@ -89,8 +100,8 @@ async fn broker_names(session: &Session, topic: &str, consumer_group: &str) -> B
                 broker_groups.extend(others);
                 break;
             }
-            Ok(Err(error)) => tracing::debug!(%error, name_server, "could not get a route"),
-            Err(_) => tracing::debug!(name_server, "could not get a route in time"),
+            Ok(Err(error)) => tracing::debug!(%error, name_server, "failed to query the route"),
+            Err(_) => tracing::debug!(name_server, "route query timed out"),
         }
     }
     let names_of =
@@ -98,7 +109,7 @@ async fn broker_names(session: &Session, topic: &str, consumer_group: &str) -> B
     broker_groups.iter().map(String::as_str).flat_map(names_of).collect()
 }
 
-/// The groups of nodes that have the topic, as a name server knows them.
+/// Queries a name server for the broker groups that serve the topic.
 async fn ask_broker_groups(
     node: &Node,
     name_server: &str,
@@ -106,7 +117,7 @@ async fn ask_broker_groups(
     consumer_group: &str,
 ) -> Result<Vec<String>, Status> {
     let client = node.name_server(name_server).map(MessagingServiceClient::new);
-    let mut client = client.ok_or_else(|| Status::invalid_argument("the address is invalid"))?;
+    let mut client = client.ok_or_else(|| Status::invalid_argument("invalid name server address"))?;
     let resource = |name: &str| Some(v2::Resource { name: name.to_owned(), ..Default::default() });
     let (topic, group) = (resource(topic), resource(consumer_group));
     let mut ask = Request::new(v2::QueryAssignmentRequest { topic, group, endpoints: None });
@@ -120,6 +131,7 @@ async fn ask_broker_groups(
     Ok(brokers.map(|broker| broker_group_of(&broker.name).to_owned()).collect())
 }
 
+/// Handles `POP_MESSAGE` (`PopMessageRequestHeader`) with long polling.
 pub(super) async fn receive(
     session: &Session,
     caller: &Caller,
@@ -143,7 +155,8 @@ pub(super) async fn receive(
     let clients = &session.service.node.clients;
     let (client_id, group) = (&caller.client_id, &receive.group);
     if clients.is_member(client_id, group) && !clients.is_handed(client_id, group) {
-        // It asked another node for its queues, and that one may have gone before the leader did.
+        // The client requested its assignment from another node, which may have failed before the
+        // leader did. Register it as a pop consumer again.
         members::receives(session, caller, request, client_id, group).await?;
     }
     let caller = Caller { deadline: Instant::now() + wait + ANSWER_WITHIN, ..caller.clone() };
@@ -162,11 +175,12 @@ pub(super) async fn receive(
             "{offset} {now_ms} {invisible_ms} 0 0 {broker} {queue_id} {offset} {receipt_handle}"
         );
         if !message::add_property(&mut record.properties, "POP_CK", &info) {
-            // Nobody acknowledges it, so that it becomes a dead letter: from there it can be pulled.
+            // The skipped message is never acknowledged, so it eventually becomes a dead letter,
+            // which can be pulled.
             tracing::warn!(
                 topic = receive.topic,
                 offset,
-                "the properties of a message leave no room for what a POP consumer needs"
+                "message properties are too large to add POP_CK; skipping the message"
             );
             continue;
         }
@@ -175,15 +189,18 @@ pub(super) async fn receive(
     let code = if body.is_empty() { codes::POLLING_TIMEOUT } else { codes::SUCCESS };
     let frame = received(request.response(code), now_ms, invisible_ms)
         .with("restNum", 0)
-        // Without it the client makes `POP_CK` itself.
+        // Without this field, the client would overwrite `POP_CK` with a value that it builds
+        // itself.
         .with("startOffsetInfo", "0 0 0");
     Ok(frame.with_body(body))
 }
 
+/// Adds the fields that `PopMessageResponseHeader` and `ChangeInvisibleTimeResponseHeader` share.
 fn received(frame: Frame, now_ms: u64, invisible_ms: u64) -> Frame {
     frame.with("popTime", now_ms).with("invisibleTime", invisible_ms).with("reviveQid", 0)
 }
 
+/// Handles `ACK_MESSAGE` (`AckMessageRequestHeader`).
 pub(super) async fn ack(
     session: &Session,
     caller: &Caller,
@@ -198,7 +215,8 @@ pub(super) async fn ack(
     Ok(request.response(codes::SUCCESS))
 }
 
-/// A message that failed comes again after this time.
+/// Handles `CHANGE_MESSAGE_INVISIBLETIME` (`ChangeInvisibleTimeRequestHeader`), with which a
+/// consumer schedules the redelivery of a failed message.
 pub(super) async fn change_invisible(
     session: &Session,
     caller: &Caller,
@@ -218,18 +236,18 @@ pub(super) async fn change_invisible(
     Ok(received(request.response(codes::SUCCESS), clock::now_ms(), invisible_ms))
 }
 
-/// Topic and receipt handle of the delivery that a request is about. Clients name the topic to which the message was sent
-/// first, which may be another one.
+/// Returns the topic and receipt handle of the delivery that a request refers to. The topic comes
+/// from the receipt, because clients send the message's original topic, which may differ.
 fn delivery(session: &Session, request: &Frame) -> Result<(String, String), Refused> {
     let text = request.text("extraInfo").split(' ').nth(RECEIPT_HANDLE).unwrap_or("");
     let receipt = handle::decode(text);
-    let receipt = receipt.ok_or_else(|| malformed("the extra info names no delivery"))?;
+    let receipt = receipt.ok_or_else(|| malformed("extraInfo contains no valid receipt handle"))?;
     let state = session.service.node.state.read();
     let topic = state.topics.get(&receipt.topic_id).map(|topic| topic.record.name.clone());
     Ok((topic.unwrap_or_else(|| request.text("topic").to_owned()), text.to_owned()))
 }
 
-/// See [`crate::fuzzing::json_body`].
+/// Runs this module's JSON body parser on `body`, for [`crate::fuzzing::json_body`].
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) fn fuzz(body: &[u8]) {
     let _ = super::json::<Assign>(body);

@@ -1,4 +1,7 @@
-//! What classic producers ask for.
+//! Handlers for producer requests: sends, transactions, recalls and replies.
+//!
+//! They mirror RocketMQ's `SendMessageProcessor`, `EndTransactionProcessor`,
+//! `RecallMessageProcessor` and `ReplyMessageProcessor`.
 
 use std::fmt::Write;
 use std::iter;
@@ -44,19 +47,25 @@ use crate::produce::SendMessages;
 use crate::produce::Stored;
 use crate::state::NO_OFFSET;
 
-/// What a producer decided about a transaction.
+/// The `commitOrRollback` value for a commit (`MessageSysFlag.TRANSACTION_COMMIT_TYPE`).
 const COMMIT: i64 = 8;
+/// The `commitOrRollback` value for a rollback (`MessageSysFlag.TRANSACTION_ROLLBACK_TYPE`).
 const ROLLBACK: i64 = 12;
 
-/// Property of a request that was sent as a message, and of its answer: who waits for it.
+/// The property that holds the ID of the client waiting for a reply
+/// (`MessageConst.PROPERTY_MESSAGE_REPLY_TO_CLIENT`). Both the request message and the reply have
+/// it.
 const REPLY_TO_CLIENT: &str = "REPLY_TO_CLIENT";
 
-/// Most messages in a batch. The header of the answer holds the ids of all of them, and its length has 24 bits.
+/// The maximum number of messages in a batch. The response header lists all message IDs, and its
+/// length must fit in 24 bits.
 const BATCHED_MAX: usize = 1 << 18;
-/// Most messages in a batch that is stored even if its client has not read earlier answers.
+/// The maximum number of messages in a batch that is accepted even if the client has exhausted its
+/// budget with unread responses.
 const SMALL_BATCH_MAX: usize = 128;
 
-/// The fields of a send, which have one letter in its shorter form.
+/// A view of a send request's header: `SendMessageRequestHeader`, or `SendMessageRequestHeaderV2`
+/// with its one-letter field names.
 struct Header<'a> {
     request: &'a Frame,
     is_short: bool,
@@ -76,7 +85,7 @@ impl<'a> Header<'a> {
         self.text(name, letter).parse().unwrap_or(0)
     }
 
-    /// 0 if the client names none.
+    /// Returns the queue ID, or 0 if the field is absent.
     fn queue_id(&self) -> Result<u32, Refused> {
         match self.text("queueId", "e") {
             "" => Ok(0),
@@ -88,7 +97,7 @@ impl<'a> Header<'a> {
         self.request.code == codes::SEND_BATCH_MESSAGE || self.text("batch", "m") == "true"
     }
 
-    /// The message of a send that is no batch.
+    /// Returns the message of a single-message send.
     fn message(&self) -> Batched {
         Batched {
             flag: self.number("flag", "h") as i32,
@@ -98,17 +107,18 @@ impl<'a> Header<'a> {
     }
 }
 
-/// Memory that the messages of a send take beside their bytes.
+/// Estimates the memory in bytes that the decoded messages of a send need in addition to the
+/// request itself.
 pub(super) fn overhead_bytes(request: &Frame) -> usize {
     let count = match Header::of(request).is_batch() {
         true => record::count_batch(&request.body),
         false => 1,
     };
-    // All of a batch are taken apart at once, and stored part by part.
+    // A batch is decoded all at once, but converted and stored in chunks.
     count.min(MESSAGES_MAX) * MESSAGE_BYTES + count * size_of::<Batched>()
 }
 
-/// Stores one message, or all of a batch.
+/// Handles `SEND_MESSAGE`, `SEND_MESSAGE_V2` and `SEND_BATCH_MESSAGE`.
 pub(super) async fn send(
     session: &Session,
     caller: &Caller,
@@ -119,7 +129,7 @@ pub(super) async fn send(
         true => batch(request)?,
         false => vec![header.message()],
     };
-    // The answer holds an id for each message.
+    // The response holds one ID per message, so a large batch needs response budget.
     if sent.len() > SMALL_BATCH_MAX && !caller.answer.has_room() {
         return Err(too_many_answers().into());
     }
@@ -149,29 +159,35 @@ pub(super) async fn send(
     Ok(answer(session, request, first.messages.first(), queue, &stored))
 }
 
-/// Whether a request sends one message.
+/// Returns whether the request sends exactly one message.
 pub(super) fn is_single(request: &Frame) -> bool {
     matches!(request.code, codes::SEND_MESSAGE | codes::SEND_MESSAGE_V2)
         && !Header::of(request).is_batch()
 }
 
-/// Whether two such requests need the same permission of the same user.
+/// Returns whether two single-message sends have the same request code, user and topic, and
+/// therefore need the same authorization.
 pub(super) fn are_alike(one: &Frame, other: &Frame) -> bool {
     one.code == other.code
         && one.text(ACCESS_KEY) == other.text(ACCESS_KEY)
         && Header::of(one).text("topic", "b") == Header::of(other).text("topic", "b")
 }
 
-/// Whether this request can share a call with those that are alike. Retries may become dead
-/// letters, and a rate limit accepts or rejects a call as a whole.
+/// Returns whether the send can be merged with other sends to the same topic.
+///
+/// Retry topics are excluded because a retry may become a dead letter. Rate-limited topics are
+/// excluded because the limiter accepts or rejects a request as a whole.
 pub(super) fn can_merge(session: &Session, request: &Frame) -> bool {
     let (node, name) = (&session.service.node, Header::of(request).text("topic", "b"));
     !name.starts_with('%')
         && node.state.read().topic(name).is_some_and(|topic| topic.record.send_rate_max == 0)
 }
 
-/// Stores the messages of such requests with one call, and returns an answer for each. `None`: each request needs a call
-/// of its own, for example because one of them is refused.
+/// Stores the messages of several single-message sends with one request to the leader, and returns
+/// a result for each.
+///
+/// Returns `None` if the sends must be handled separately, for example because one of them is
+/// rejected.
 pub(super) async fn send_merged(
     session: &Session,
     caller: &Caller,
@@ -180,7 +196,8 @@ pub(super) async fn send_merged(
     let (mut messages, mut queues) = (Vec::<Record>::new(), Vec::new());
     for header in requests.iter().map(Header::of) {
         let message = from_client(session, &header, header.message(), 0, false);
-        // Metrics count a call by the type of its first message.
+        // The metrics attribute a request to the type of its first message, so all types must
+        // match.
         let is_other_type =
             messages.first().is_some_and(|it| it.message_type != message.message_type);
         if is_other_type || message.properties.contains_key(REPLY_TO_CLIENT) {
@@ -201,7 +218,7 @@ pub(super) async fn send_merged(
             });
             Some(answers.collect())
         }
-        // No time is left for another attempt.
+        // No time is left to retry the sends separately.
         Err(refusal @ Refusal::Unavailable(_)) => Some(vec![Err(refusal.into()); requests.len()]),
         Err(_) => None,
     }
@@ -210,15 +227,17 @@ pub(super) async fn send_merged(
 fn batch(request: &Frame) -> Result<Vec<Batched>, Refused> {
     let count = record::count_batch(&request.body);
     if count > BATCHED_MAX {
-        let text = format!("a batch of {count} messages; at most {BATCHED_MAX} are allowed");
+        let text = format!("the batch has {count} messages; at most {BATCHED_MAX} are allowed");
         return Err(Refused::new(codes::MESSAGE_ILLEGAL, text));
     }
     let messages = record::decode_batch(request.body.clone());
     messages.ok_or_else(|| malformed("the body is not a valid batch of messages"))
 }
 
-/// Checks compressed bodies, and where messages come from: what a consumer sends to the retries of its group comes from a
-/// topic that it reads. As a dead letter it can go back there.
+/// Validates compressed bodies and authorizes each message's original topic.
+///
+/// A message sent to a retry topic names its original topic, to which it can be redriven once it is
+/// a dead letter. The consumer must have read permission for that topic.
 async fn check(session: &Session, caller: &Caller, send: &SendMessages) -> Result<(), Refusal> {
     let mut others = send.messages.iter().filter(|message| message.topic != send.topic);
     others.try_for_each(|message| {
@@ -229,8 +248,10 @@ async fn check(session: &Session, caller: &Caller, send: &SendMessages) -> Resul
     compression::check(&send.messages, caller.deadline).await
 }
 
-/// The next messages of a batch, as many as the log takes at once: an entry blocks others, and all of them would take many
-/// times their bytes. What was stored of a batch that failed is known again when it is repeated.
+/// Takes the next chunk of a batch, limited to the messages and keys that fit in one log entry.
+///
+/// A larger entry would block other requests, and converting all messages at once would take many
+/// times their encoded size. If a batch fails midway, the stored chunks are deduplicated on retry.
 fn part(messages: &mut Peekable<impl Iterator<Item = Record>>) -> Vec<Record> {
     let mut part: Vec<Record> = Vec::new();
     let mut keys = 0;
@@ -267,16 +288,18 @@ fn from_client(
     })
 }
 
-/// The queue that the client chose.
+/// Returns the queue that the client chose.
 fn queue(session: &Session, header: &Header<'_>) -> Result<ClientQueue, Refused> {
     let id = header.queue_id()?;
     let name = if header.is_short { header.text("", "n") } else { header.request.text("bname") };
-    // Any queue will do for a message. Java clients repeat an asynchronous send at another broker without a change: it still
-    // names the first one, perhaps of another broker group.
+    // Any queue is acceptable, so an unknown broker name is not an error. Java clients retry an
+    // asynchronous send unchanged on another broker, so it can name a broker of a different broker
+    // group.
     Ok(ClientQueue { name: session.name_of(name).unwrap_or(0), id })
 }
 
-/// Where the messages go: what a consumer gave back too often is a dead letter.
+/// Returns the destination topic. A retry that has exhausted its attempts goes to the dead-letter
+/// topic instead (`SendMessageProcessor.handleRetryAndDLQ` in RocketMQ).
 fn topic(session: &Session, header: &Header<'_>) -> String {
     let topic = header.text("topic", "b");
     let Some(group) = topic.strip_prefix(names::RETRY_PREFIX) else { return topic.to_owned() };
@@ -286,14 +309,14 @@ fn topic(session: &Session, header: &Header<'_>) -> String {
     };
     let retries_max = header.text("maxReconsumeTimes", "l").parse().unwrap_or_else(|_| own());
     let retries = header.number("reconsumeTimes", "j");
-    // Consumers in order, which lock their queues, do not count the attempt that failed last.
+    // Orderly consumers, which lock their queues, do not count the last failed attempt.
     match retries > retries_max || retries == retries_max && has_locks(session, group) {
         true => names::dead_letter_topic(group),
         false => topic.to_owned(),
     }
 }
 
-/// Whether members of the group have queues for themselves.
+/// Returns whether any member of the group holds an unexpired queue lock.
 fn has_locks(session: &Session, group: &str) -> bool {
     let node = &session.service.node;
     let consumed = node.consumed(group).unwrap_or_default();
@@ -304,7 +327,8 @@ fn has_locks(session: &Session, group: &str) -> bool {
     !locks.is_empty()
 }
 
-/// `message` is the first one of the request.
+/// Builds the response to a send (`SendMessageResponseHeader`). `message` is the first message of
+/// the request.
 fn answer(
     session: &Session,
     request: &Frame,
@@ -317,11 +341,11 @@ fn answer(
         let position = PhysicalOffset::new(stored.topic_id, stored.queue_id, stored.offset);
         let separator = if ids.is_empty() { "" } else { "," };
         let id = record::offset_id(session.local_address, position.number());
-        // Writing to a text does not fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(ids, "{separator}{id}");
     }
     let first = stored.first();
-    // It may be another one than the client chose.
+    // The message may have been stored in a different queue than the client chose.
     let queue_id = first.map_or(queue.id, |first| ClientQueue::of(first.queue_id).id);
     let offset = first.map_or(0, |first| if first.offset == NO_OFFSET { 0 } else { first.offset });
     let mut frame = request
@@ -329,7 +353,7 @@ fn answer(
         .with("msgId", ids)
         .with("queueId", queue_id)
         .with("queueOffset", offset)
-        // Without it, Go producers write no message traces.
+        // Go producers write message traces only if this field is set.
         .with("TRACE_ON", true);
     if let Some(half) = message.filter(|it| it.message_type() == MessageType::Transaction) {
         let new_id = first.map(|first| &first.new_id).filter(|id| !id.is_empty());
@@ -343,14 +367,15 @@ fn answer(
     frame
 }
 
-/// Clients take it apart to find the broker.
+/// Wraps a recall handle in the format of RocketMQ's `RecallMessageHandle`, which clients parse to
+/// find the broker.
 fn recall_handle(session: &Session, queue: ClientQueue, message: &Record, handle: &str) -> String {
     let name = broker_name(&session.service.node.config.broker_group, queue.name);
     let due_ms = message.deliver_at_ms.unwrap_or(0);
     URL_SAFE.encode(format!("v1 {} {name} {due_ms} {handle}", message.topic))
 }
 
-/// Takes a delayed message back.
+/// Handles `RECALL_MESSAGE` (`RecallMessageRequestHeader`), which cancels a delayed message.
 pub(super) async fn recall(
     session: &Session,
     caller: &Caller,
@@ -364,7 +389,8 @@ pub(super) async fn recall(
     Ok(request.response(codes::SUCCESS).with("msgId", message_id))
 }
 
-/// A producer says how a transaction ended. Clients do not wait for an answer.
+/// Handles `END_TRANSACTION` (`EndTransactionRequestHeader`), which clients send as a one-way
+/// request.
 pub(super) async fn end_transaction(
     session: &Session,
     caller: &Caller,
@@ -373,10 +399,11 @@ pub(super) async fn end_transaction(
     let commit = match request.number("commitOrRollback") {
         Some(COMMIT) => true,
         Some(ROLLBACK) => false,
-        // Not decided yet: it stays as it is.
+        // The producer does not know the outcome yet, so the transaction stays pending.
         _ => return Ok(request.response(codes::SUCCESS)),
     };
-    // Clients before 5.0 name the position of the half message only, and Java clients with a namespace the topic without it.
+    // Derive the topic from the physical offset: clients before 5.0 send no topic, and Java clients
+    // omit its namespace.
     let position = request.number("commitLogOffset").and_then(PhysicalOffset::parse);
     let mut topics =
         position.map_or_else(Vec::new, |position| position.topics(&session.service.node));
@@ -384,10 +411,11 @@ pub(super) async fn end_transaction(
     if !topic.is_empty() && !topics.contains(&topic) {
         topics.push(topic);
     }
-    // The id of the message may be that of an earlier one: see `Stored::new_id`. Some clients send nothing else.
+    // Prefer the transaction ID, because the message ID may belong to an earlier message (see
+    // `Stored::new_id`). Some clients send only the message ID.
     let ids = ["transactionId", "msgId"].map(|name| request.text(name));
     let transaction_id = ids.into_iter().find(|id| !id.is_empty()).unwrap_or_default();
-    let mut outcome = Err(malformed("no topic has such a half message"));
+    let mut outcome = Err(malformed("the half message was not found in any topic"));
     for topic in topics {
         let end = EndTransaction { topic, transaction_id: transaction_id.to_owned(), commit };
         match session.service.call(caller, &end).await {
@@ -398,7 +426,8 @@ pub(super) async fn end_transaction(
     outcome
 }
 
-/// Brings the answer to a request, which was sent as a message, to the client that waits for it.
+/// Handles `SEND_REPLY_MESSAGE` and `SEND_REPLY_MESSAGE_V2` by pushing the reply to the client that
+/// waits for it.
 pub(super) async fn reply(
     session: &Session,
     caller: &Caller,
@@ -406,11 +435,11 @@ pub(super) async fn reply(
 ) -> Result<Frame, Refused> {
     let header = Header::of(request);
     let reply = from_client(session, &header, header.message(), 0, false);
-    // Answers do not go through `Service::call`, which would check this.
+    // Replies bypass `Service::call`, so they must be authorized here.
     session.service.node.allow(&caller.access, Subject::topic(&reply.topic))?;
     compression::check(std::slice::from_ref(&reply), caller.deadline).await?;
     let client = reply.properties.get(REPLY_TO_CLIENT).cloned();
-    let client = client.ok_or_else(|| malformed("the answer does not say to whom it goes"))?;
+    let client = client.ok_or_else(|| malformed("the reply has no REPLY_TO_CLIENT property"))?;
     let notice = Notice::Reply { reply: Box::new(reply), sent_ms: clock::now_ms() };
     let recipient = Recipient::Client(client.clone());
     let told = session.service.node.notify(&recipient, &notice);
@@ -422,7 +451,7 @@ pub(super) async fn reply(
             .with("queueOffset", 0)),
         Ok(false) => Err(Refusal::UnknownClient(client).into()),
         Err(_) => {
-            Err(Refusal::Unavailable(format!("client {client} was not found in time")).into())
+            Err(Refusal::Unavailable(format!("timed out locating client {client}")).into())
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Routes, for clients that were given the address of a broker instead of that of a name server.
+//! Route requests from clients that use a broker's address as their name server address.
 
 use raftmq_proto::names;
 use raftmq_proto::remoting::Frame;
@@ -9,7 +9,8 @@ use super::codes::Refused;
 use super::session::Session;
 use crate::call::Refusal;
 
-/// Where a topic is. One that comes into being when it is first used is there already.
+/// Handles `GET_ROUTEINFO_BY_TOPIC` and returns a `TopicRouteData`. A topic that would be created
+/// on first use is reported as if it already existed.
 pub(super) fn of_topic(session: &Session, request: &Frame) -> Result<Frame, Refused> {
     let (node, topic) = (&session.service.node, request.text("topic"));
     let known = node.state.read().topic(topic).map(|topic| topic.record.queue_count);
@@ -27,6 +28,7 @@ pub(super) fn of_topic(session: &Session, request: &Frame) -> Result<Frame, Refu
     Ok(request.response(codes::SUCCESS).with_body(body))
 }
 
+/// Handles `GET_BROKER_CLUSTER_INFO` and returns a `ClusterInfo` that lists only this broker group.
 pub(super) fn clusters(session: &Session, request: &Frame) -> Result<Frame, Refused> {
     let broker_group = session.service.node.route_without_topics();
     let body = route::clusters(&[&broker_group], request.reads_standard_json());

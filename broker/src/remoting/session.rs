@@ -1,4 +1,8 @@
-//! A connection of a classic client: many requests at once, each answered when it is ready, and notices in between.
+//! One connection of a remoting client.
+//!
+//! The session handles requests concurrently and writes each response as soon as it is ready,
+//! interleaved with the notifications that the broker sends to the client. RocketMQ implements this
+//! layer in `NettyRemotingServer`.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -55,100 +59,124 @@ use crate::node::memory::too_many_answers;
 use crate::node::notices::ClientAnswer;
 use crate::service::Service;
 
-/// Requests of one connection under way. What a client sends beyond that waits in the network.
+/// The maximum number of in-flight requests per connection, excluding sends. Further requests wait
+/// in the socket buffers.
 const REQUESTS_MAX: usize = 4096;
-/// The same of sends. Those of one client are not to fill the log's queue before everybody else.
+/// The maximum number of in-flight sends per connection. It keeps a single client from filling the
+/// proposal queue.
 const SENDS_MAX: usize = 512;
-/// Bytes that a message has in a call beside those of its request, at most: addresses, an id, lengths.
+/// An upper bound on the bytes that a message gains when it is forwarded to the leader: addresses,
+/// an ID and length prefixes.
 const MESSAGE_OVERHEAD_BYTES: usize = 192;
-/// Answers that wait to be sent.
+/// The maximum number of responses queued for writing.
 const ANSWERS_MAX: usize = 1024;
-/// Notices that wait. More are not sent: clients also poll periodically.
+/// The maximum number of queued notifications. Further ones are dropped, because clients also poll
+/// periodically.
 const NOTICES_MAX: usize = 256;
-/// Consumer groups that a connection remembers. In further ones, a late commit of its client counts as that of a tool.
+/// The maximum number of consumer groups tracked per connection. For any further group, a late
+/// offset commit is treated as coming from an admin tool.
 const JOINED_MAX: usize = 256;
-/// A client sends a heartbeat every 30 s, and closes a connection that is silent for as long.
+/// The idle timeout of a connection. Clients send a heartbeat every 30 s and use the same idle
+/// timeout.
 const IDLE_MAX: Duration = Duration::from_secs(120);
-/// A client sends a request that this node knows as soon as it has connected.
+/// The timeout for the first recognized request, which clients send immediately after connecting.
 const FIRST_WITHIN: Duration = Duration::from_secs(10);
-/// A client that takes nothing for so long reads no more. What it was to be sent keeps memory from others.
+/// The timeout for a write that makes no progress. The responses of a client that has stopped
+/// reading hold memory that other clients need.
 const STALLED_MAX: Duration = Duration::from_secs(30);
-/// How long a node that stops waits before it resets a connection, which discards what is still on its way.
+/// The delay before a stopping node resets a connection, because the reset discards responses that
+/// are still in transit.
 const LAST_ANSWERS_ARRIVE_WITHIN: Duration = Duration::from_millis(100);
-/// How long it then waits for a moment in which no send is under way, and how often it looks.
+/// The maximum time that a stopping node waits for a moment without in-flight sends.
 const LAST_SENDS_WITHIN: Duration = Duration::from_secs(1);
 const LAST_SENDS_INTERVAL: Duration = Duration::from_millis(1);
-/// The last frame that a node that stops sends to a Java client. It is empty, so the client cannot decode it and closes the
-/// connection itself, which fails every request without an answer at once. A reset does not always: if another thread of the
-/// client opens a new connection first, those requests wait until they have no time left for another attempt.
+/// The last frame that a stopping node sends to a Java client.
+///
+/// The frame is empty, so the client fails to decode it and closes the connection, which
+/// immediately fails all its pending requests. A TCP reset is less reliable: if another client
+/// thread reconnects first, the pending requests wait until no time is left for a retry.
 const CLOSE_REQUEST: [u8; 4] = [0; 4];
-/// How long the node waits for the client to close the connection.
+/// The maximum wait for the client to close the connection after `CLOSE_REQUEST`.
 const CLOSES_WITHIN: Duration = Duration::from_secs(1);
-/// Time limit for most answers. It outlasts an election after 1.5 s of silence, and leaves clients time to try again: after
-/// 3 s they give up, close the connection, and lose everything else that is under way on it.
+/// The timeout of most requests.
+///
+/// It outlasts an election that starts after 1.5 s without a leader, and leaves the client time to
+/// retry. After 3 s, clients time out and close the connection, which fails all other requests on
+/// it.
 const ANSWER_WITHIN: Duration = Duration::from_millis(2_450);
-/// The same for a lock of queues, for which they wait for 1 s.
+/// The timeout of a queue lock request, for which clients wait only 1 s.
 const LOCKED_WITHIN: Duration = Duration::from_millis(850);
-/// Bytes of a request other than a send.
+/// The maximum body size in bytes of any request other than a send.
 const SMALL_REQUEST_BYTES_MAX: usize = 1 << 20;
-/// Bytes of what a client answers: the stacks of its threads, if it has many.
+/// The maximum body size in bytes of a response from a client, which can contain the stack traces
+/// of many threads.
 const CLIENT_ANSWER_BYTES_MAX: usize = 2 << 20;
-/// A signature covers the body. To hash one of this size takes 0.1 ms or more, in which other clients are to be served.
+/// The body size from which signature verification counts as blocking work. Hashing this many bytes
+/// takes at least 0.1 ms, which would delay other clients.
 const LARGE_BODY_BYTES: usize = 64 << 10;
-/// Bytes of a small answer. Clients get small answers even if they have not read earlier ones.
+/// The maximum size in bytes of a small response. Small responses are sent even if the client has
+/// exhausted its budget with unread responses.
 const SMALL_ANSWER_BYTES_MAX: usize = 4 << 10;
-/// Memory that is reserved for an answer whose size is not known in advance.
+/// The number of bytes reserved for a response whose size is not known in advance.
 const UNKNOWN_ANSWER_BYTES: usize = 4 << 20;
 
-/// Java clients before 5.1.1 ask for its route every 30 s, whatever they send to. No broker has it.
+/// RocketMQ's template topic for automatic topic creation, which does not exist in RaftMQ. Java
+/// clients before 5.1.1 request its route every 30 s, regardless of the topics that they use.
 const NO_TOPIC: &str = "TBW102";
 
-/// Who hashes a large body: one at a time, so that processors are left for others.
+/// Limits the hashing of large bodies to one at a time, which leaves CPU cores for other work.
 static HASHING: Semaphore = Semaphore::const_new(1);
 
-/// One connection.
+/// The state of one connection, shared by the tasks that handle its requests.
 pub(super) struct Session {
     pub(super) service: Service,
-    /// Number of the broker name to whose port it came. `None`: the port is one for all.
+    /// The index of the broker name whose port accepted the connection, or `None` for the shared
+    /// gRPC port.
     pub(super) name: Option<u32>,
-    /// The client's side, and this one as routes name it.
+    /// The client's address.
     pub(super) address: SocketAddr,
+    /// This node's address as routes advertise it.
     pub(super) local_address: SocketAddr,
-    /// Both as `host:port`, which each message notes.
+    /// The client's and this node's address as `host:port`, formatted once because every message
+    /// records them.
     pub(super) address_texts: [String; 2],
-    /// Set by its first heartbeat.
+    /// The client's identity, set by its first heartbeat.
     client: Mutex<Option<Known>>,
-    /// Hashes of the consumer groups that heartbeats on this connection have named.
+    /// The hashes of all consumer groups that heartbeats on this connection have listed.
     joined: Mutex<BTreeSet<u64>>,
     notices: mpsc::Sender<Waiting>,
-    /// Whether its requests say so.
+    /// Whether the client's requests report the language `JAVA`.
     is_java: AtomicBool,
-    /// Cancelled when the client has gone.
+    /// A token that is cancelled when the client disconnects.
     gone: CancellationToken,
 }
 
-/// Who the client is.
+/// The identity that a client has reported.
 #[derive(Clone, Debug)]
 struct Known {
     id: String,
     language: String,
-    /// Number of its stream of notices.
+    /// The ID of the client's notification stream.
     stream: Option<u64>,
-    /// Who said so.
+    /// The authenticated user of the request that reported this identity.
     access: Access,
 }
 
-/// A response, and the memory that it takes until it is sent.
+/// A response with the memory reservation that it holds until it is written.
 struct Answer {
     frame: Frame,
     held: Arc<HeldAnswer>,
 }
 
-/// What a request takes until it is answered: a place among those of its connection, and memory.
+/// The resources that a request holds until it completes: a concurrency permit of its connection
+/// and a memory reservation.
 type Held = (OwnedSemaphorePermit, HeldRequest);
 
-/// Single sends that have arrived together, and can share one call to the leader: a call costs more than a small message.
-/// They start as soon as no further request can be read without waiting, or when this is dropped.
+/// Single-message sends that arrived together and can be merged into one request to the leader,
+/// whose overhead exceeds the cost of a small message.
+///
+/// The sends are dispatched as soon as reading another request would block, or when this value is
+/// dropped.
 struct ReadySends<'a> {
     session: &'a Arc<Session>,
     answers: &'a mpsc::Sender<Answer>,
@@ -164,7 +192,8 @@ impl<'a> ReadySends<'a> {
 
     fn add(&mut self, request: Frame, held: Held) {
         let bytes = request.body.len() + request.fields.bytes() + MESSAGE_OVERHEAD_BYTES;
-        // The call stays a small one, which waits behind no large one.
+        // Keep the merged request small, so that it does not queue behind large requests to the
+        // leader.
         let fits = self.bytes + bytes <= STREAMED_BYTES_MAX;
         if !fits || self.requests.first().is_some_and(|it| !produce::are_alike(it, &request)) {
             self.start();
@@ -189,7 +218,7 @@ impl<'a> ReadySends<'a> {
                 return session.start_each(requests, held, deadline, &answers);
             };
             for answer in merged.into_iter().flatten() {
-                // An error means that the client has gone.
+                // The send fails only if the client has disconnected.
                 let _ = answers.send(answer).await;
             }
         });
@@ -202,15 +231,16 @@ impl Drop for ReadySends<'_> {
     }
 }
 
-/// Serves the client until it closes the connection, or `stop`; what is under way then is answered.
+/// Serves a connection until the client closes it or `stop` is cancelled. In-flight requests still
+/// get their responses.
 pub(super) async fn serve(
     service: Service,
     mut connection: Connection,
     name: Option<u32>,
     stop: CancellationToken,
 ) {
-    // Java clients before 5.1.3 give up what is under way only when its connection is reset. When it is closed they wait: a
-    // send until it has no time left for another attempt, a pull for 30 s.
+    // Java clients before 5.1.3 fail their pending requests only on a TCP reset. After a normal
+    // close, a send waits until no time is left for a retry, and a pull waits for 30 s.
     connection.reset_unless_shut_down();
     let connected = connection.caller().clone();
     let local_address =
@@ -222,7 +252,8 @@ pub(super) async fn serve(
     let session = Arc::new(Session::new(service, name, [address, local_address], notices));
     let reading = async {
         match session.clone().read(&mut reader, &connected, answers, &stop).await {
-            // It makes room for a newcomer, who waits until it is closed: what is under way is not answered.
+            // The connection was evicted for a new one, which waits for it to close. Abandon the
+            // in-flight requests.
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => Err(error),
             ended => Ok(ended),
         }
@@ -230,7 +261,7 @@ pub(super) async fn serve(
     let writing = async { Ok(session.write(&mut writer, answered, told).await) };
     let ended = tokio::try_join!(reading, writing);
     if let Err(error) | Ok((Err(error), _) | (_, Err(error))) = &ended {
-        tracing::debug!(%error, %address, "the connection of a classic client ended");
+        tracing::debug!(%error, %address, "remoting connection closed with an error");
     }
     let known = session.client.lock().take();
     session.left(known);
@@ -238,12 +269,12 @@ pub(super) async fn serve(
         && ended.is_ok_and(|(read, written)| read.and(written).is_ok())
         && session.is_java.load(Ordering::Relaxed)
     {
-        // If that fails, the connection is reset.
+        // If the client does not close the connection, it is reset.
         let _ = tokio::time::timeout(CLOSES_WITHIN, ask_to_close(reader, writer)).await;
     }
 }
 
-/// Makes a Java client close the connection, and discards what it sends until then.
+/// Makes a Java client close the connection, and discards incoming data until it does.
 async fn ask_to_close(
     mut reader: ReadHalf<Connection>,
     mut writer: WriteHalf<Connection>,
@@ -253,9 +284,11 @@ async fn ask_to_close(
     tokio::io::copy(&mut reader, &mut tokio::io::sink()).await
 }
 
-/// Where routes say that this node serves a broker name. The connection may have come to another port: that of the "VIP
-/// channel", which the Dashboard uses, or one that is forwarded. Tools connect to the address in the id of a
-/// message, and only take the message for consumed if its queue has the same address in the route.
+/// Returns the address that routes advertise for a broker name on this node.
+///
+/// The connection may have arrived on a different port, such as a forwarded port or the VIP channel
+/// that the Dashboard uses. The admin tools connect to the address in a message ID, and report a
+/// message as consumed only if that address matches its queue's address in the route.
 fn address_in_routes(config: &Config, name: u32, connected: SocketAddr) -> SocketAddr {
     let member = RouteMember {
         client_address: config.client_advertise.clone(),
@@ -264,7 +297,7 @@ fn address_in_routes(config: &Config, name: u32, connected: SocketAddr) -> Socke
     };
     let address = address_at(&member, name);
     address.parse().unwrap_or_else(|_| {
-        // The id has no room for the name of a host.
+        // A message ID cannot hold a host name, so use the connection's local IP address.
         let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
         SocketAddr::new(connected.ip(), port.unwrap_or(connected.port()))
     })
@@ -301,13 +334,15 @@ impl Session {
         answers: mpsc::Sender<Answer>,
         stop: &CancellationToken,
     ) -> io::Result<()> {
-        // Small, since there may be very many connections. Large frames bypass it, also when they are sent.
+        // The buffer is small because there can be many connections. Large frames bypass the read
+        // and write buffers.
         let mut reader = BufReader::new(reader);
         let requests = Arc::new(Semaphore::new(REQUESTS_MAX));
         let sends = Arc::new(Semaphore::new(SENDS_MAX));
         let mut turns = Turns::default();
         let mut begins_within = FIRST_WITHIN;
-        // Unless this node stops: then the client is told that there is nothing.
+        // Cancel pending long polls when this function returns. On shutdown the guard is disarmed,
+        // so that they return an empty result instead.
         let ends_waits = self.gone.clone().drop_guard();
         let mut stopped = pin!(until_drained(stop, &requests, &sends));
         let mut closed = pin!(answers.closed());
@@ -340,8 +375,9 @@ impl Session {
             };
             let Some(frame) = frame else { return Ok(()) };
             if !frame.is_response() && request_name(frame.code).row().is_some() {
-                // When the port is full, only connections that are not kept are closed to make room. With access control a
-                // client must have signed what it is before its connection is kept.
+                // When the port is full, the listener evicts only connections that are not marked
+                // as kept. With access control, the client must first identify itself in a signed
+                // request.
                 if !self.service.node.config.require_auth || self.is_identified() {
                     connected.keep_connection();
                 }
@@ -356,7 +392,8 @@ impl Session {
                 continue;
             }
             if stop.is_cancelled() && !is_send(frame.code) {
-                // The client asks again when the connection is reset.
+                // The node is stopping. The client retries the request after the connection is
+                // reset.
                 continue;
             }
             let is_single_send = produce::is_single(&frame);
@@ -364,7 +401,7 @@ impl Session {
                 ready.start();
             }
             let places = if is_send(frame.code) { &sends } else { &requests };
-            // An error means that the semaphore was closed, which nobody does.
+            // The semaphore is never closed, so acquiring cannot fail.
             let Ok(place) = places.clone().acquire_owned().await else { return Ok(()) };
             if is_single_send {
                 ready.add(frame, (place, held));
@@ -375,7 +412,7 @@ impl Session {
         }
     }
 
-    /// Answers a request in a task of its own.
+    /// Spawns a task that handles the request and queues its response.
     fn start(
         self: &Arc<Self>,
         request: Frame,
@@ -387,14 +424,14 @@ impl Session {
         let (session, answers) = (self.clone(), answers.clone());
         tokio::spawn(async move {
             if let Some(answer) = session.answer(request, turn, deadline).await {
-                // An error means that the client has gone.
+                // The send fails only if the client has disconnected.
                 let _ = answers.send(answer).await;
             }
             drop(held);
         });
     }
 
-    /// The same for sends that do not share a call.
+    /// Spawns a separate task for each send that is not merged.
     fn start_each(
         self: &Arc<Self>,
         sends: Vec<Frame>,
@@ -407,7 +444,7 @@ impl Session {
         }
     }
 
-    /// Sends answers and notices until no more can come.
+    /// Writes responses and notifications until the response channel closes.
     async fn write(
         &self,
         writer: &mut WriteHalf<Connection>,
@@ -426,8 +463,8 @@ impl Session {
                     None => continue,
                 },
             };
-            // A task that was just woken runs before all others (tokio's LIFO slot). Yielding lets requests that are
-            // ready finish first, so that all their answers leave in one write.
+            // A task that was just woken runs before all others (tokio's LIFO slot). Yielding lets
+            // other ready requests finish first, so that their responses share one write.
             if writer.buffer().is_empty() {
                 tokio::task::yield_now().await;
             }
@@ -445,11 +482,12 @@ impl Session {
         if !self.service.node.stop.is_cancelled() {
             return writer.shutdown().await;
         }
-        // The client may have sent requests that were not answered, so the connection is to be reset.
+        // The node is stopping and may have ignored some requests. Skip the graceful shutdown, so
+        // that the connection is reset.
         tokio::time::timeout(STALLED_MAX, writer.flush()).await?
     }
 
-    /// `None`: the client gets no answer.
+    /// Handles a request and returns its response, or `None` if no response must be sent.
     async fn answer(&self, request: Frame, mut turn: Turn, deadline: Instant) -> Option<Answer> {
         let started = std::time::Instant::now();
         let mut caller = self.caller(deadline);
@@ -458,7 +496,8 @@ impl Session {
             Ok(()) => self.carry_out(&caller, &request).await,
             Err(refused) => Err(refused),
         };
-        // The members of a large group.
+        // A response that is usually small can be large, such as the member list of a big group. It
+        // then needs response budget.
         if let Ok(response) = &answered
             && has_small_answer(request.code)
             && response.body.len() > SMALL_ANSWER_BYTES_MAX
@@ -470,7 +509,8 @@ impl Session {
         self.respond(&request, answered, caller.answer, started)
     }
 
-    /// Answers single sends that are alike with one call. `None`: each needs a call of its own.
+    /// Handles mergeable single-message sends with one request to the leader. Returns `None` if
+    /// they must be handled separately.
     async fn answer_merged(
         &self,
         requests: &[Frame],
@@ -488,7 +528,8 @@ impl Session {
         Some(answers.collect())
     }
 
-    /// Counts the outcome of a request, and makes its answer, unless the client gets none.
+    /// Records the outcome of a request in the metrics and builds its response. Returns `None` if
+    /// no response must be sent.
     fn respond(
         &self,
         request: &Frame,
@@ -505,20 +546,22 @@ impl Session {
         if frame.code != codes::SUCCESS {
             tracing::debug!(
                 code = request.code,
-                answer = frame.code,
+                response_code = frame.code,
                 reason = frame.remark,
-                "refused"
+                "rejected a remoting request"
             );
         }
         held.hold_unless_small(frame.body.len() + frame.fields.bytes());
-        // Go 2.1.2 takes every answer to this request for a success, and would drop the message. Without one it keeps it.
+        // The Go client 2.1.2 treats any response to a send-back as success and drops the message.
+        // Without a response, it keeps the message.
         let would_lose = request.code == codes::CONSUMER_SEND_MSG_BACK
             && request.language == "GO"
             && frame.code != codes::SUCCESS;
         (!request.is_one_way() && !would_lose).then_some(Answer { frame, held })
     }
 
-    /// Checks a request and who signed it, and waits until there is memory for the answer.
+    /// Validates, authenticates and authorizes a request, and then waits to reserve memory for its
+    /// response.
     async fn prepare(&self, caller: &mut Caller, request: &Frame) -> Result<(), Refused> {
         if let Some(refusal) = request.foreign_namespace() {
             return Err(codes::malformed(refusal));
@@ -530,7 +573,8 @@ impl Session {
             )));
         }
         caller.access = self.authenticate(request).await?;
-        // The end of a transaction may name its topic without the namespace. That of the half message is checked.
+        // `END_TRANSACTION` may name its topic without the namespace, so the half message's topic
+        // is authorized later instead.
         if caller.access.user.is_some() && request.code != codes::END_TRANSACTION {
             self.check_fields(&caller.access, request)?;
         }
@@ -548,13 +592,13 @@ impl Session {
         if !node.config.require_auth || request.body.len() < LARGE_BODY_BYTES {
             return authenticate();
         }
-        // An error means that the semaphore was closed, which nobody does.
+        // The semaphore is never closed, so acquiring cannot fail.
         let _turn = HASHING.acquire().await;
         tokio::task::block_in_place(authenticate)
     }
 
-    /// Checks whether the user may do this with every topic and consumer group in the fields of a request. The content of
-    /// its body is checked where that is read.
+    /// Authorizes the request for every topic and consumer group in its header fields. The handlers
+    /// authorize any names in the body.
     fn check_fields(&self, access: &Access, request: &Frame) -> Result<(), Refusal> {
         let field = |name: &str| Some(request.text(name)).filter(|value| !value.is_empty());
         if request.code == codes::GET_ROUTEINFO_BY_TOPIC && field("topic") == Some(NO_TOPIC) {
@@ -562,7 +606,7 @@ impl Session {
         }
         let subjects = [
             Subject { topic: field("topic"), group: field("consumerGroup") },
-            // The topic of a send in its short form.
+            // `b` is the topic field of `SendMessageRequestHeaderV2`.
             Subject { topic: field("b"), group: field("group") },
             Subject { topic: None, group: field("groupName") },
         ];
@@ -574,7 +618,8 @@ impl Session {
             codes::SEND_MESSAGE | codes::SEND_MESSAGE_V2 | codes::SEND_BATCH_MESSAGE => {
                 produce::send(self, caller, request).await
             }
-            // Boxed, since the task of each send would be as large as that of the largest request.
+            // Without boxing, the future of every send would be as large as the largest handler's
+            // future.
             _ => Box::pin(self.carry_out_other(caller, request)).await,
         }
     }
@@ -619,17 +664,19 @@ impl Session {
         }
     }
 
-    /// Ends a wait for messages when the client has gone. Otherwise other consumers would get its queues only after the wait,
-    /// and messages that are handed to it only after their invisible time.
+    /// Runs a long poll and cancels it if the client disconnects.
+    ///
+    /// Otherwise other consumers would get the client's queues only after the poll ends, and
+    /// messages popped by the poll only after their invisible time.
     async fn while_connected(
         &self,
         waiting: impl Future<Output = Result<Frame, Refused>>,
     ) -> Result<Frame, Refused> {
         let answer = self.gone.run_until_cancelled(waiting).await;
-        answer.unwrap_or_else(|| Err(Refusal::Unavailable("the client has gone".to_owned()).into()))
+        answer.unwrap_or_else(|| Err(Refusal::Unavailable("client disconnected".to_owned()).into()))
     }
 
-    /// Who sent a request that is to be answered by `deadline`.
+    /// Creates the context for a request on this connection that must complete by `deadline`.
     pub(super) fn caller(&self, deadline: Instant) -> Caller {
         let address = self.address_texts[0].clone();
         let (client_id, language) = match &*self.client.lock() {
@@ -641,14 +688,16 @@ impl Session {
         Caller { client_id, language, namespace, address, deadline, answer, access }
     }
 
-    /// The same caller, when it says who it is with this very request.
+    /// Returns a copy of the request context with the client ID and language that the request
+    /// itself reports.
     pub(super) fn caller_called(&self, caller: &Caller, id: &str, language: &str) -> Caller {
         let answer = self.service.node.memory.answer(id, &caller.address);
         let (client_id, language) = (id.to_owned(), language.to_owned());
         Caller { client_id, language, answer, ..caller.clone() }
     }
 
-    /// Whether the client may send to a topic, and so see its half messages.
+    /// Returns whether the client may send to `topic`, and therefore may see the topic's half
+    /// messages.
     pub(super) fn may_send(&self, topic: &str) -> bool {
         let access = self.client.lock().as_ref().map(|known| known.access.clone());
         let access = access.unwrap_or_default();
@@ -656,7 +705,7 @@ impl Session {
         self.service.node.may(&access, Subject::topic(topic))
     }
 
-    /// The client has answered a question.
+    /// Passes a response from the client to the task that waits for it.
     fn answered(&self, frame: &Frame) {
         let client = self.client.lock().as_ref().map(|known| known.id.clone());
         if let Some(id) = client.filter(|_| frame.body.len() <= CLIENT_ANSWER_BYTES_MAX) {
@@ -666,7 +715,8 @@ impl Session {
         }
     }
 
-    /// Whether the client is one in C++, or in a language that uses it. These read some JSON in another way.
+    /// Returns whether the client is the C++ client or a binding of it. These clients expect a
+    /// different format for some JSON bodies.
     pub(super) fn is_cpp(&self) -> bool {
         self.client.lock().as_ref().is_some_and(|known| known.language == "CPP")
     }
@@ -675,12 +725,12 @@ impl Session {
         self.client.lock().is_some()
     }
 
-    /// Whether the client is a member of this consumer group, or was one.
+    /// Returns whether the client is or was a member of the consumer group.
     pub(super) fn has_joined(&self, group: &str) -> bool {
         self.joined.lock().contains(&xxh3_64(group.as_bytes()))
     }
 
-    /// The client says that it is a member of this consumer group.
+    /// Records that the client is a member of the consumer group.
     pub(super) fn note_joined(&self, group: &str) {
         let mut joined = self.joined.lock();
         if joined.len() < JOINED_MAX {
@@ -688,17 +738,17 @@ impl Session {
         }
     }
 
-    /// Whether the connection is that of a client with another id.
+    /// Returns whether the connection belongs to a client with an ID other than `id`.
     pub(super) fn is_of_another(&self, id: &str) -> bool {
         self.client.lock().as_ref().is_some_and(|known| known.id != id)
     }
 
-    /// The client has said who it is. From now on it can be told something through this connection.
+    /// Binds the connection to the requesting client, so that the broker can send it notifications.
     pub(super) fn identify(&self, caller: &Caller) {
         let Caller { client_id: id, language, access, .. } = caller;
         let mut client = self.client.lock();
         let has_stream = client.as_ref().is_some_and(|it| it.id == *id && it.stream.is_some());
-        // This node may have forgotten the client since, and its stream with it.
+        // The node may have removed the client and its stream since the stream was opened.
         if has_stream && self.service.node.clients.is_connected(id) {
             return;
         }
@@ -709,7 +759,7 @@ impl Session {
         self.left(before.filter(|before| before.id != caller.client_id));
     }
 
-    /// A client no longer uses this connection: it has gone, or now has another client id.
+    /// Detaches a client from this connection, after a disconnect or a change of the client ID.
     fn left(&self, known: Option<Known>) {
         let Some(Known { id, stream, .. }) = known else { return };
         let clients = &self.service.node.clients;
@@ -721,11 +771,15 @@ impl Session {
     }
 }
 
-/// Resolves when this node stops and a connection is to end: in a moment without a send, if there is one soon. Sends are served
-/// until then, since a Go client does not notice the reset, and waits for each send that had no answer until its time is up.
+/// Resolves when the node is stopping and the connection can be closed, preferably at a moment
+/// without in-flight sends.
+///
+/// Sends are served until then, because the Go client does not notice a reset and lets each pending
+/// send time out.
 async fn until_drained(stop: &CancellationToken, requests: &Semaphore, sends: &Semaphore) {
     stop.cancelled().await;
-    // No further ones begin. An error means that the semaphore was closed, which nobody does.
+    // Acquire all permits, so that no further request starts. The semaphore is never closed, so
+    // this cannot fail.
     let _all = requests.acquire_many(REQUESTS_MAX as u32).await;
     tokio::time::sleep(LAST_ANSWERS_ARRIVE_WITHIN).await;
     let give_up = Instant::now() + LAST_SENDS_WITHIN;
@@ -749,12 +803,13 @@ fn is_send(code: i32) -> bool {
     )
 }
 
-/// Whether the request reads messages from a queue. Such requests reserve the memory for their answers themselves.
+/// Returns whether the request reads messages from a queue. These requests reserve their response
+/// memory themselves.
 fn reads_queue(code: i32) -> bool {
     matches!(code, codes::PULL_MESSAGE | codes::LITE_PULL_MESSAGE | codes::POP_MESSAGE)
 }
 
-/// Whether answers are usually so small that no memory is reserved for them in advance.
+/// Returns whether the response is usually too small to need a memory reservation in advance.
 fn has_small_answer(code: i32) -> bool {
     is_send(code)
         || matches!(
@@ -860,7 +915,11 @@ mod tests {
         for code in all.filter(|code| request_name(*code).row().is_none()) {
             let answer = session.carry_out(&caller, &Frame::request(code)).await;
             let refused = answer.err().map(|refused| refused.code);
-            assert_eq!(refused, Some(codes::REQUEST_CODE_NOT_SUPPORTED), "{code} has none");
+            assert_eq!(
+                refused,
+                Some(codes::REQUEST_CODE_NOT_SUPPORTED),
+                "request code {code} has no entry in the permission table"
+            );
         }
         raft.shutdown().await;
     }

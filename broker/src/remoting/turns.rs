@@ -1,8 +1,13 @@
-//! Requests of a connection that must be carried out in the order in which they came.
+//! Sequences the requests of a connection that must be handled in arrival order.
 //!
-//! A consumer sets the offset of a queue, does not wait for the answer, and asks for the offset at once: after a reset it
-//! would resume where it was before. It gives a queue back and locks it again: if the older request came last, it would
-//! continue without the lock.
+//! Requests normally run concurrently, which would break these client patterns:
+//!
+//! - A consumer commits an offset and queries it without waiting for the commit. If the query ran
+//!   first, the consumer would resume at its old offset after a reset.
+//! - A consumer unlocks a queue and locks it again. If the unlock ran last, the consumer would
+//!   continue without the lock.
+//!
+//! Each of these requests is assigned to a slot, and waits for the previous request in that slot.
 
 use std::hash::DefaultHasher;
 use std::hash::Hash;
@@ -13,20 +18,23 @@ use tokio::sync::oneshot;
 
 use super::codes;
 
-/// Queues that have a lane together wait for each other, which costs a client with thousands of queues little.
+/// The number of slots. Queues that hash to the same slot wait for each other, which is cheap even
+/// for a client with thousands of queues.
 const LANES: usize = 64;
-/// Of requests about the client itself.
+/// The slot for heartbeats and unregister requests.
 const CLIENT: usize = 0;
-/// Of those that lock queues and give them back.
+/// The slot for queue lock and unlock requests.
 const LOCKS: usize = 1;
 
-/// Ends when the sender of the last request in a lane is dropped.
+/// A signal that resolves when a request completes and drops its sender.
 type End = oneshot::Receiver<()>;
 
-/// The last request of each lane.
+/// The ordering state of a connection: the completion signal of the most recent request in each
+/// slot.
 pub(super) struct Turns([Option<End>; LANES]);
 
-/// The place of a request behind those that it depends on. The next one follows when this is dropped.
+/// A request's position behind the requests that it depends on. Dropping it unblocks the next
+/// request.
 #[derive(Default)]
 pub(super) struct Turn {
     before: Vec<End>,
@@ -50,7 +58,8 @@ impl Turns {
                 (LOCKS, self.0[LOCKS].take().into_iter().collect())
             }
             codes::HEART_BEAT => (CLIENT, self.0[CLIENT].take().into_iter().collect()),
-            // Other members take its queues over, and ask how far it was.
+            // Wait for all slots: other members take over the client's queues and query its
+            // offsets.
             codes::UNREGISTER_CLIENT => {
                 (CLIENT, self.0.iter_mut().filter_map(Option::take).collect())
             }
@@ -67,21 +76,21 @@ fn lane(request: &Frame) -> usize {
     for name in ["consumerGroup", "topic", "queueId"] {
         request.text(name).hash(&mut hasher);
     }
-    // Less than LANES.
+    // The remainder is less than `LANES`, so the cast is lossless.
     (hasher.finish() % LANES as u64) as usize
 }
 
 impl Turn {
-    /// Waits until all that this depends on has ended.
+    /// Waits until all requests that this request depends on have completed.
     pub(super) async fn come(&mut self) {
         while let Some(ended) = self.before.last_mut() {
-            // Nothing is sent: the error says that it has ended.
+            // No value is ever sent. The receive error signals completion.
             let _ = ended.await;
             self.before.pop();
         }
     }
 
-    /// Lets the next one begin.
+    /// Marks the request as complete, which unblocks the next request.
     pub(super) fn end(self) {
         drop(self.end);
     }

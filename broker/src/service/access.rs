@@ -1,10 +1,12 @@
-//! Access control: who makes a request (authentication), and whether that user may (authorization).
+//! Authentication and authorization of requests.
 //!
-//! Each protocol calls [`Node::authenticate`] before it reads more of a request than it must. The code that carries the
-//! request out calls [`Node::allow`] for its topic and consumer group; every [`Call`](crate::call::Call) is checked on
-//! its way to the leader. What arrives over the peer port was checked by the node that passes it on.
+//! Each protocol calls [`Node::authenticate`] before it reads more of a request than necessary. The
+//! handler then calls [`Node::allow`] for the request's topic and consumer group. Every
+//! [`Call`](crate::call::Call) is authorized before it is routed to the leader, so a request that
+//! arrives on the peer port has already been authorized by the forwarding node.
 //!
-//! Not here: which permission a request needs (`permissions`), and what policies mean (`state::rules`).
+//! `service::permissions` defines the required permissions, and `state::rules` evaluates the
+//! policies.
 
 use std::net::IpAddr;
 use std::net::SocketAddr;
@@ -26,10 +28,11 @@ use crate::state::rules::Resource;
 use crate::state::rules::may;
 
 impl Node {
-    /// Who signed a request; nobody where access control is off.
+    /// Verifies the signature of a request and returns the caller's identity, which is anonymous if
+    /// access control is disabled.
     ///
     /// # Errors
-    /// It is not signed, or by no user who can sign in.
+    /// Fails if the request is unsigned, the signature is invalid or the user is disabled.
     pub(crate) fn authenticate<'a>(
         &self,
         request: RequestName,
@@ -45,7 +48,8 @@ impl Node {
         Ok(Access { user: Some(user.name.as_str().into()), signed_by: Some(user), ..access })
     }
 
-    /// Whether the user has another key by now. Streams, waiting calls and sessions continue long after they were signed.
+    /// Returns whether the user's secret key has changed, or the user was deleted, since
+    /// authentication. Streams, long polls and sessions outlive their signature check.
     pub(crate) fn has_old_key(&self, access: &Access) -> bool {
         let Some(then) = &access.signed_by else { return false };
         self.rules.borrow().user(&then.name).is_none_or(|now| now.secret != then.secret)
@@ -54,36 +58,42 @@ impl Node {
     fn user(&self, signed: &Signed<'_>) -> Result<Arc<wire::UserRecord>, Refusal> {
         let name = signed.access_key;
         let user = self.rules.borrow().user(name).cloned();
-        // Unknown users are compared with an empty key, which nobody has: the time does not tell which users exist.
+        // Verify unknown users against an empty key, which no user has, so that timing does not
+        // reveal which users exist.
         let secret = user.as_ref().and_then(|user| user.secret.as_ref());
         let key = secret.map_or("", |secret| secret.key.as_str());
         let is_right = signed.is_by(key) && !key.is_empty();
         match user {
             Some(user) if is_right && user.disabled => Err(Refusal::UserDisabled(name.to_owned())),
             Some(user) if is_right => Ok(user),
-            // Clients take a wrong key as final, and would try no other node.
+            // This node may lack the user. Return a retryable error, because clients treat a wrong
+            // key as final and would not try another node.
             _ if !self.raft.is_member() && self.leading_term().is_none() => {
-                let text = "this node is not a member of its broker group, and may lack users; try another one";
+                let text = "this node is not a member of its broker group and may not have all \
+                            users; try another node";
                 Err(Refusal::Unavailable(text.to_owned()))
             }
             _ => Err(Refusal::WrongSignature(name.to_owned())),
         }
     }
 
-    /// Checks whether the user may do with the subject of a request what the request does.
+    /// Checks that the user is authorized to perform the request on the given resources. A denial
+    /// is written to the audit log.
     ///
     /// # Errors
-    /// It may not.
+    /// Fails if the user lacks the permission, is disabled, or is no longer validly authenticated.
     pub(crate) fn allow(&self, access: &Access, subject: Subject<'_>) -> Result<(), Refusal> {
         self.check(access, subject).inspect_err(|refusal| self.note_refusal(access, refusal))
     }
 
-    /// The same for what is skipped, not refused: the audit log says nothing about it.
+    /// Returns whether the user is authorized, without writing to the audit log. Use this to skip
+    /// items instead of rejecting the request.
     pub(crate) fn may(&self, access: &Access, subject: Subject<'_>) -> bool {
         self.check(access, subject).is_ok()
     }
 
-    /// Whether a client could end transactions in a topic, and so may see its half messages.
+    /// Returns whether a client is authorized to end transactions in `topic`, and may therefore see
+    /// its half messages.
     pub(crate) fn may_end_transactions(&self, client: &Profile, topic: &str) -> bool {
         let address = client.address.parse::<SocketAddr>();
         let access = Access {
@@ -138,12 +148,13 @@ impl Node {
     }
 }
 
-/// Retries and dead letters belong to their consumer group: its members read them, and classic ones send them, too.
+/// Maps a topic to the ACL resource and actions to check. Retry and dead-letter topics belong to
+/// their consumer group: its members read them, and remoting members also publish to them.
 fn of_topic<'a>(name: &'a str, actions: &'static [Action]) -> (Resource<'a>, &'static [Action]) {
     match names::group_of_topic(name) {
         Some(group) if actions == [Action::Pub] => (Resource::Group(group), &[Action::Sub]),
         Some(group) => (Resource::Group(group), actions),
-        // Operators leave the name out to mean all.
+        // In admin requests, an empty name means all topics.
         None if name.is_empty() => (Resource::AllTopics, actions),
         None => (Resource::Topic(name), actions),
     }

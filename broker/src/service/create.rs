@@ -1,10 +1,10 @@
-//! Topics and consumer groups that come into being when they are first asked for, where the
-//! configuration says so.
+//! Automatic creation of topics and consumer groups on first use, if the configuration enables it.
 //!
-//! Decided by the leader, like every creation; of two that meet, the later one finds what it wanted.
-//! Names that only the broker gives, such as those of dead-letter topics, are never created here.
+//! The leader performs the creation. When two creations race, the later one succeeds because the
+//! resource exists. Clients cannot create resources with reserved names, such as dead-letter
+//! topics, this way.
 //!
-//! Not here: routes of topics nobody has, which name servers make up (`namesrv`).
+//! Name servers synthesize the routes of topics that do not exist yet (see `namesrv`).
 
 use std::time::Duration;
 
@@ -30,13 +30,14 @@ use crate::state::Rejection;
 use crate::state::command::Command;
 use crate::state::definitions::DEFAULTS;
 
-/// With this many topics, no more topics and consumer groups are created automatically: a client that makes up names must
-/// not fill the memory of all nodes, and the routes that they send to name servers.
+/// The topic count at which automatic creation of topics and consumer groups stops. A client that
+/// generates names must not exhaust the memory of every node or bloat the routes sent to name
+/// servers.
 const CREATED_MAX: usize = 100_000;
-/// Longest wait until this node has what the leader created.
+/// The maximum wait for this node to apply a creation that the leader has made.
 const APPLIED_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Makes what a client asks for exist.
+/// A request whose only effect is the automatic creation of its topic and consumer group.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Create {
     topic: Option<String>,
@@ -58,10 +59,11 @@ impl Call for Create {
 }
 
 impl Service {
-    /// Topic and group exist at this node when this returns, if they ever will.
+    /// Ensures that the topic and consumer group exist on this node, creating them if allowed.
     ///
     /// # Errors
-    /// One of them does not exist and is not to be created.
+    /// Fails if a resource does not exist and cannot be created automatically, or if this node does
+    /// not apply the creation in time.
     pub(crate) async fn ensure(
         &self,
         caller: &Caller,
@@ -70,20 +72,20 @@ impl Service {
         self.node.allow(&caller.access, subject)?;
         super::check_names(subject)?;
         let Some(missing) = self.find_missing(subject) else { return Ok(()) };
-        // The leader has what was created a moment ago.
+        // Always go through the leader, which also has resources that were created a moment ago.
         self.call(caller, &missing).await?;
-        // What this node answers afterwards is to be true.
+        // Wait for the local apply, so that later responses from this node include the resources.
         let applied = self.node.until_applied(|state| {
             let topic = missing.topic.as_ref().is_none_or(|name| state.topic(name).is_some());
             let group = missing.group.as_ref().is_none_or(|name| state.group(name).is_some());
             (topic && group).then_some(())
         });
         tokio::time::timeout(APPLIED_TIMEOUT, applied).await.map_err(|_| {
-            Refusal::Unavailable("what the leader created is not known at this node yet".to_owned())
+            Refusal::Unavailable("this node has not applied the new topic or group yet".to_owned())
         })
     }
 
-    /// What this node does not know.
+    /// Returns a creation request for the resources that this node does not have, if any.
     fn find_missing(&self, subject: Subject<'_>) -> Option<Create> {
         let state = self.node.state.read();
         let topic = subject.topic.filter(|name| state.topic(name).is_none());
@@ -93,7 +95,7 @@ impl Service {
     }
 }
 
-/// Whether a topic that does not exist is created.
+/// Checks that a missing topic may be created automatically.
 fn check_new_topic(node: &Node, name: &str) -> Result<(), Refusal> {
     match is_own_topic(node, name)
         || node.config.auto_create_topics && names::new_topic(name).is_ok()
@@ -103,7 +105,8 @@ fn check_new_topic(node: &Node, name: &str) -> Result<(), Refusal> {
     }
 }
 
-/// Whether a topic comes into being for classic clients in any case: for the retries of a group that exists, and the like.
+/// Returns whether `name` is a system topic that is created for remoting clients regardless of the
+/// configuration, such as the retry topic of an existing group.
 fn is_own_topic(node: &Node, name: &str) -> bool {
     let group = names::group_of_topic(name);
     let cluster = name.strip_suffix(names::REPLY_TOPIC_SUFFIX);
@@ -114,16 +117,16 @@ fn is_own_topic(node: &Node, name: &str) -> bool {
 
 fn check_new_group(node: &Node, name: &str) -> Result<(), Refusal> {
     names::new_consumer_group(name).map_err(|error| Refusal::group_name(&error))?;
-    // RocketMQ always has the one with which its tools look at messages.
+    // In RocketMQ, the group that the admin tools use to read messages always exists.
     match node.config.auto_create_groups || name == names::TOOLS_GROUP {
         true => Ok(()),
         false => Err(Refusal::GroupNotFound(name.to_owned())),
     }
 }
 
-/// Whether one more topic or group may be created automatically.
+/// Checks that the limit allows one more topic or group to be created automatically.
 fn check_count(topics: usize, groups: usize) -> Result<(), Refusal> {
-    // Each group may come to have a topic for its retries, and one for its dead letters.
+    // Each group may later need a retry topic and a dead-letter topic.
     if topics + 2 * groups < CREATED_MAX {
         return Ok(());
     }
@@ -135,10 +138,11 @@ fn check_room(node: &Node) -> Result<(), Refusal> {
     check_count(state.topics.len(), state.groups.len())
 }
 
-/// The topic exists when this returns. For the leader.
+/// Creates a topic unless it exists. Must run on the leader.
 ///
 /// # Errors
-/// Refused: it does not exist, and is not to be created. Elsewhere: it may exist now.
+/// Returns [`Failure::Refused`] if the topic is missing and may not be created, or
+/// [`Failure::Elsewhere`] if it may or may not have been created.
 pub(super) async fn topic(node: &Node, name: &str) -> Result<(), Failure> {
     if node.state.read().topic(name).is_some() {
         return Ok(());
@@ -158,10 +162,10 @@ pub(super) async fn topic(node: &Node, name: &str) -> Result<(), Failure> {
     create(node, "topic", name, command).await
 }
 
-/// The same for a consumer group.
+/// Creates a consumer group unless it exists. Must run on the leader.
 ///
 /// # Errors
-/// See [`topic`].
+/// Fails under the same conditions as [`topic`].
 pub(super) async fn group(node: &Node, name: &str) -> Result<(), Failure> {
     if node.state.read().group(name).is_some() {
         return Ok(());
@@ -179,10 +183,10 @@ pub(super) async fn group(node: &Node, name: &str) -> Result<(), Failure> {
 async fn create(node: &Node, what: &str, name: &str, command: Command) -> Result<(), Failure> {
     let times = wire::Times { id: new_id(), ..DEFAULTS };
     match node.proposer.propose(&Command::At(Box::new(command), times)).await? {
-        // Somebody else was faster.
+        // A concurrent request created it first.
         CommandReply::Rejected(Rejection::Exists(_)) => (),
         CommandReply::Rejected(rejection) => return Err(rejection.into()),
-        _ => tracing::info!(name, "created a {what} that was asked for"),
+        _ => tracing::info!(kind = what, name, "auto-created a resource on first use"),
     }
     Ok(())
 }

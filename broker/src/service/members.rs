@@ -1,11 +1,13 @@
-//! Who the members of a consumer group are: the leader knows it, and so every node answers the same.
+//! Consumer group membership. The leader tracks it, so that every node returns the same members.
 //!
-//! A node tells the leader what its clients say that they are, and when they go. After an election, all nodes tell the new
-//! leader again; until every node has done so, questions for members wait: a client that misses itself in the answer gives
-//! up all its queues. They also tell it which deliveries reached clients lately: the previous leader may have crashed before
-//! it renewed them.
+//! Each node reports the profiles and disconnects of its clients to the leader. After an election,
+//! all nodes send their client lists to the new leader. Membership queries wait for these lists,
+//! because a client that is missing from a response releases all its queues.
 //!
-//! Not here: what is kept of a client (`node::clients`).
+//! Nodes also report the deliveries that recently reached their clients, because the previous
+//! leader may have crashed before renewing them.
+//!
+//! `node::clients` stores the clients.
 
 use std::collections::BTreeSet;
 use std::collections::HashMap;
@@ -33,26 +35,30 @@ use crate::node::clients::ClientKind;
 use crate::node::clients::Profile;
 use crate::node::clients::TopicFilter;
 
-/// How long a node that stops waits for another leader, to tell it of its clients: if it led until now, the next leader
-/// waits for that.
+/// The time that a stopping node waits for a new leader in order to send its client list. If the
+/// node was the leader, its successor waits for that list.
 const LAST_WORDS_WITHIN: Duration = Duration::from_millis(200);
-/// Clients that are introduced to a new leader at the same time.
+/// The maximum number of concurrent client registrations sent to a new leader.
 const INTRODUCTIONS_MAX: usize = 32;
-/// What arrived at a client longer ago was renewed by the leader of that time, even if it took a while to elect another.
+/// The maximum age of the deliveries reported to a new leader. Older deliveries were renewed by the
+/// previous leader, even if the election was slow.
 const ARRIVED_WITHIN: Duration = Duration::from_secs(5);
-/// Most of these deliveries that one call tells a new leader.
+/// The maximum number of deliveries reported to a new leader in one request.
 const ARRIVED_MAX: usize = 1024;
-/// Time between two announcements: many clients may come or go at once, and then their groups are told once.
+/// The minimum interval between change notifications, which coalesces the joins and departures of
+/// many clients.
 const ANNOUNCE_PAUSE: Duration = Duration::from_millis(50);
-/// How long a word to the leader may take.
+/// The timeout for reporting a client update to the leader.
 const TELL_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same for a new leader that is told who is connected: it answers once it has applied what it lacks.
+/// The timeout for sending the client list to a new leader, which responds only after it has
+/// applied its backlog.
 const SERVES_WITHIN: Duration = Duration::from_secs(60);
 
-/// What a client is, `None` when it has gone, and who says so.
+/// A client update: the client's request context and its profile, or `None` after a disconnect.
 type Word = (Caller, Option<Profile>);
 
-/// The clients of which the leader is being told something, by id, each with what it is to be told next.
+/// The clients with a registration in flight to the leader, by client ID, each with the next update
+/// to send.
 #[derive(Default)]
 pub(super) struct Telling(Mutex<HashMap<String, Option<Word>>>);
 
@@ -68,18 +74,20 @@ impl Telling {
 }
 
 impl Service {
-    /// The caller says what it is.
+    /// Registers the requesting client and reports it to the leader in the background.
     ///
     /// # Errors
-    /// The client id belongs to another user, or this node knows as many clients as it can.
+    /// Fails if the client ID belongs to another user or the client registry is full.
     pub(crate) fn introduce(&self, caller: &Caller, profile: Profile) -> Result<(), Refusal> {
         let (clients, profile) = (&self.node.clients, of_user(caller, profile));
         self.introduced(caller, clients.introduce(&caller.client_id, profile, None)?);
         Ok(())
     }
 
-    /// The same with a heartbeat of a classic client, which names the groups of its own process. `open_stream` runs when
-    /// the client is known and before its groups are told: a new member that missed the notice would wait 20 s for its queues.
+    /// Registers a remoting client from a heartbeat, which lists the groups of one process.
+    ///
+    /// `open_stream` runs after the client is registered and before its groups are notified. A new
+    /// member that missed the notification would wait 20 s for its queues.
     ///
     /// # Errors
     /// See [`Self::introduce`].
@@ -101,13 +109,14 @@ impl Service {
 
     fn introduced(&self, caller: &Caller, changed: BTreeSet<String>) {
         self.node.clients.note_changed(changed);
-        // With what is known of it since it came.
+        // Report the stored profile, which includes the state merged from earlier updates.
         if let Some(profile) = self.node.clients.profile(&caller.client_id) {
             self.tell_leader(caller, Some(profile));
         }
     }
 
-    /// Like [`Self::introduce`]. The leader knows it when this returns, unless there is no leader.
+    /// Registers the requesting client and waits until the leader has registered it too, unless
+    /// there is no leader.
     ///
     /// # Errors
     /// See [`Self::introduce`].
@@ -123,15 +132,16 @@ impl Service {
         Ok(())
     }
 
-    /// The caller is no longer connected to this node.
+    /// Records that the client has disconnected from this node, and reports that to the leader.
     pub(crate) fn disconnected(&self, caller: &Caller) {
         let clients = &self.node.clients;
         clients.note_changed(clients.disconnected(&caller.client_id, None));
         self.tell_leader(caller, None);
     }
 
-    /// The leader decides by what it knows of clients, and they may be connected to this node only. Of each it is told
-    /// one thing after the other: an old heartbeat that came last would bring back a member that has left.
+    /// Reports a client update to the leader in the background, because the client may be connected
+    /// only to this node. Updates for one client are sent sequentially: a stale heartbeat that
+    /// arrived last would resurrect a departed member.
     fn tell_leader(&self, caller: &Caller, profile: Option<Profile>) {
         if let Leadership::Local { .. } = *self.node.leadership.borrow() {
             return;
@@ -157,22 +167,24 @@ impl Service {
 
     async fn introduce_to_leader(&self, caller: &Caller, profile: Option<Profile>) {
         let introduce = Introduce { node_id: self.node.config.node_id, profile };
-        // Lost ones are followed by others.
+        // A lost update is not resent, because later updates supersede it.
         let answer = self.until_answered(caller, &introduce).await;
         if let (Err(Refusal::ForeignClient(_)), Some(profile)) = (answer, &introduce.profile) {
-            // This node did not know the owner of the id, and must not keep it out.
+            // The leader knows that another user owns the ID. Drop the local registration, so that
+            // it does not lock out the owner.
             self.node.clients.remove_of(&caller.client_id, profile.user.as_deref());
         }
     }
 }
 
-/// The profile, with the user who signed it as its owner.
+/// Returns `profile` with the authenticated user as its owner.
 fn of_user(caller: &Caller, profile: Profile) -> Profile {
     Profile { user: caller.access.user.as_deref().map(str::to_owned), ..profile }
 }
 
-/// Tells members that their group has changed, and a new leader who is connected here; until `stop`, or a moment later if the
-/// leader does not know it yet.
+/// Runs the membership task, which notifies members of group changes and sends the client list to
+/// each new leader. Returns on `stop`, or shortly afterwards if the leader does not have the list
+/// yet.
 pub(crate) async fn run(service: Service, stop: CancellationToken) {
     let stopped = async {
         stop.cancelled().await;
@@ -188,18 +200,21 @@ pub(crate) async fn run(service: Service, stop: CancellationToken) {
 async fn announce_changes(node: &Node) {
     loop {
         node.clients.changed().await;
-        // The leader does it, unless it died before it heard of the change. This node may be the next one.
+        // The leader sends the notifications, unless it crashed before it learned of the change.
+        // Wait briefly in case this node becomes its successor.
         let _ = tokio::time::timeout(TELL_TIMEOUT, node.until_leading()).await;
         let groups = node.clients.take_changed();
         if node.leading_term().is_some() && !groups.is_empty() {
             node.notify_members(groups).await;
         }
-        // Not before: a member reads the queues that a new one has taken over until it is told.
+        // Pause after notifying, not before: until a member is notified, it keeps reading queues
+        // that a new member has taken over.
         tokio::time::sleep(ANNOUNCE_PAUSE).await;
     }
 }
 
-/// Ends when the leader has been told after `stop`.
+/// Sends the client list to each new leader. Returns once `stop` is cancelled and the current
+/// leader has the list.
 async fn introduce_all(service: &Service, stop: &CancellationToken) {
     let mut leadership = service.node.leadership.clone();
     loop {
@@ -210,25 +225,27 @@ async fn introduce_all(service: &Service, stop: &CancellationToken) {
         };
         tokio::select! {
             biased;
-            // First, so that no other leader hears "these were all" before it has heard of all.
+            // Check for a leader change first, so that a new leader never receives the completion
+            // marker for a partial list.
             () = super::until_changed(&mut leadership, &known) => (),
             () = told, if matches!(known, Leadership::Remote { .. }) => return,
         }
     }
 }
 
-/// Tells the leader who is connected here.
+/// Sends the locally connected remoting clients and their recent deliveries to the leader.
 async fn introduce_connected(service: &Service) {
     let node = &service.node;
     let of_client = |client_id: String| async move {
-        // It went meanwhile: the leader hears of that without this.
+        // If the client has disconnected since, the leader is notified separately.
         let Some(profile) = node.clients.profile(&client_id) else { return };
         let (caller, told) = (caller(node, &client_id, &profile), Some(profile));
         service.introduce_to_leader(&caller, told.clone()).await;
         let is_connected = node.clients.is_connected(&client_id);
         let now = node.clients.profile(&client_id).filter(|_| is_connected);
         if now != told {
-            // It went meanwhile, or left a group, and the leader may have heard of that first.
+            // The client has since disconnected or left a group, and that update may have reached
+            // the leader first. Send the current state again.
             service.tell_leader(&caller, now);
         }
     };
@@ -236,19 +253,19 @@ async fn introduce_connected(service: &Service) {
     let introduced = clients.map(of_client).buffer_unordered(INTRODUCTIONS_MAX);
     introduced.collect::<()>().await;
     let arrived = node.lanes.arrived_within(ARRIVED_WITHIN);
-    // The first has none: others wait for it.
+    // Send an empty batch first, because membership queries are waiting for the completion marker.
     for part in std::iter::once(&arrived[..0]).chain(arrived.chunks(ARRIVED_MAX)) {
         let maker = node.raft.broker_group_id();
         let arrived = part.iter().map(|receipt| handle::encode(receipt, maker)).collect();
         let all = AllIntroduced { node_id: node.config.node_id, arrived };
-        // Without it the leader continues after a while.
+        // If the marker is lost, the leader proceeds after a timeout.
         if service.until_answered(&own_caller(node), &all).await.is_err() {
             break;
         }
     }
 }
 
-/// A client for which this node speaks.
+/// Returns a request context for acting on behalf of a client.
 fn caller(node: &Node, client_id: &str, profile: &Profile) -> Caller {
     Caller {
         answer: node.memory.answer(client_id, &profile.address),
@@ -269,11 +286,11 @@ fn own_caller(node: &Node) -> Caller {
     Caller { client_id, language, namespace, address, deadline, answer, access }
 }
 
-/// What the caller is, as the node says to which it is connected.
+/// A request that reports a client's profile from the node that the client is connected to.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Introduce {
     node_id: u64,
-    /// `None`: it is no longer connected there.
+    /// The client's profile, or `None` if it has disconnected from the node.
     profile: Option<Profile>,
 }
 
@@ -287,7 +304,7 @@ impl Call for Introduce {
 
     async fn carry_out(&self, node: &Node, caller: &Caller) -> Result<(), Failure> {
         if self.node_id == node.config.node_id {
-            // It knows better.
+            // The local registry is already up to date for this node's clients.
             return Ok(());
         }
         let (id, elsewhere) = (&caller.client_id, Some(self.node_id));
@@ -306,11 +323,11 @@ impl Call for Introduce {
     }
 }
 
-/// A node has introduced all its clients.
+/// A request that marks a node's client list as complete.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct AllIntroduced {
     node_id: u64,
-    /// Receipt handles of deliveries that went to them lately.
+    /// The receipt handles of deliveries that recently reached the node's clients.
     arrived: Vec<String>,
 }
 
@@ -331,7 +348,7 @@ impl Call for AllIntroduced {
     }
 }
 
-/// Ids of the clients that share the queues of a group, in order.
+/// A request for the sorted IDs of the clients that share the queues of a consumer group.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Members {
     pub(crate) group: String,
@@ -354,8 +371,8 @@ impl Call for Members {
     }
 }
 
-/// The clients of a consumer group, or those with a producer in a group of producers, by id. Without a name: all classic
-/// producers.
+/// A request for the IDs and profiles of the clients in a consumer group or, with `producers`, in a
+/// producer group. An empty producer group name selects all remoting producers.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Connected {
     pub(crate) group: String,
@@ -379,7 +396,7 @@ impl Call for Connected {
     }
 }
 
-/// With which filter a consumer group reads a topic, as its members say.
+/// A request for the filter that the members of a consumer group have registered for a topic.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct GroupFilter {
     pub(crate) topic: String,
@@ -431,10 +448,10 @@ mod tests {
             told.recv().await
         };
         let told = tokio::select! {
-            () = announce_changes(&node) => panic!("never"),
+            () = announce_changes(&node) => panic!("the notification loop ended"),
             told = tokio::time::timeout(TELL_TIMEOUT, next_leads) => told,
         };
-        let (notice, _held) = told.expect("nobody was told").unwrap();
+        let (notice, _held) = told.expect("the member should be notified").unwrap();
         assert!(matches!(notice, Notice::MembersChanged(group) if group == "g"));
         raft.shutdown().await;
     }
@@ -462,7 +479,7 @@ mod tests {
         let stop = CancellationToken::new();
         stop.cancel();
         let mut running = Box::pin(run(Service::new(Node { leadership, ..node }), stop));
-        assert!(running.as_mut().now_or_never().is_none(), "it does not know yet who leads now");
+        assert!(running.as_mut().now_or_never().is_none(), "the task must wait for a new leader");
         leaders.send_replace(Leadership::Remote { term: 2, node_id: 2, peer_address });
         let told = async { tokio::join!(next.accept(), running).0 };
         tokio::time::timeout(Duration::from_secs(30), told).await.unwrap().unwrap();
@@ -474,7 +491,8 @@ mod tests {
         let (node, raft, _directory) = assemble_alone().await;
         let profile = profile(ClientKind::Classic, &["g"]);
         for caller in [caller(&node, "c", &profile), own_caller(&node)] {
-            // Otherwise it would answer without them, and they would give up their queues.
+            // With a short timeout the leader would omit these clients, and they would release
+            // their queues.
             assert!(caller.remaining() > 10 * TELL_TIMEOUT);
         }
         raft.shutdown().await;
@@ -506,7 +524,7 @@ mod tests {
         let service = Service::new(Node { leadership, ..node });
         let caller = own_caller(&service.node);
         let profile = profile(ClientKind::Classic, &[]);
-        // The first waits for a leader.
+        // The first update stays in flight, because there is no leader.
         for word in [Some(profile.clone()), Some(profile), None] {
             service.tell_leader(&caller, word);
         }

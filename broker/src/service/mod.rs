@@ -1,13 +1,15 @@
-//! The only way in: every protocol turns what a client asks for into a call, and gets an answer or a refusal.
+//! The protocol-independent entry point for client requests.
 //!
-//! Any node takes any call. It checks the call and whether its user may make it, the leader carries it out, and every other
-//! node passes it on to the leader over the peer port.
+//! Each protocol decodes a request into a [`Call`] and passes it to [`Service`]. Any node accepts
+//! any request, and authorizes and validates it. The leader then executes the request, and a
+//! follower forwards it to the leader over the peer port.
 //!
-//! While there is no leader a call is held until one is known or its deadline is near. A call whose outcome got lost
-//! on the way is repeated (see [`Call`]), but not once [`LEADERS_LOST_MAX`] leaders were lost with it: it may be what
-//! ended them.
+//! While there is no leader, a request waits until one is elected or its deadline is near. A
+//! request with an unknown outcome is retried, so handlers must tolerate duplicates. Retries stop
+//! once [`LEADERS_LOST_MAX`] leaders have failed while handling the request, because the request
+//! itself may be crashing them.
 //!
-//! The calls of operators have other rules: see [`operator`].
+//! Admin requests follow different rules; see [`operator`].
 
 pub(crate) mod access;
 pub(crate) mod create;
@@ -47,24 +49,26 @@ use crate::node::Node;
 use crate::node::memory::too_many_answers;
 use crate::state::definitions::Kind;
 
-/// How long before its deadline a call that is held is answered.
+/// The margin before its deadline at which a pending request fails, so that the client still gets
+/// the error.
 const ANSWER_BEFORE: Duration = Duration::from_millis(150);
-/// Calls that may be under way at once. Each costs some memory.
+/// The maximum number of concurrent requests, which bounds their memory usage.
 const CALLS_MAX: usize = 20_000;
-/// The same for those that wait for messages, which are counted apart: many idle consumers must not
-/// keep producers out.
+/// The maximum number of concurrent long polls. They have a separate limit, so that many idle
+/// consumers cannot lock out producers.
 const WAITING_MAX: usize = 20_000;
-/// How long a node that stops still waits for messages. Those that the leader is just handing out would otherwise get lost on
-/// the way, and come back only after their invisible time.
+/// The time for which a stopping node keeps long polls open. Otherwise messages that the leader is
+/// just delivering would be lost in transit and redelivered only after their invisible time.
 const LAST_MESSAGES_WITHIN: Duration = Duration::from_secs(1);
-/// Leaders whose connection may break while they handle a call, before it is given up.
+/// The number of leaders whose connection breaks while handling a request, after which the request
+/// is no longer retried.
 const LEADERS_LOST_MAX: usize = 2;
-/// First pause before a call is tried again without news about the leader. Each further one is twice as long.
+/// The initial retry backoff while the leader is unchanged. It doubles with each retry.
 const RETRY_AFTER: Duration = Duration::from_millis(30);
-/// Longest pause.
+/// The maximum retry backoff.
 const RETRY_AFTER_MAX: Duration = Duration::from_millis(480);
 
-/// Takes calls. Cheap to clone.
+/// Admits client requests and routes them to the leader. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Service {
     pub(crate) node: Node,
@@ -81,17 +85,18 @@ impl Service {
         Self { node, calls, waiting, telling: Arc::default(), unreported: Arc::default() }
     }
 
-    /// Checks a call, and brings it to the leader.
+    /// Authorizes and validates a request, then executes it on the leader.
     ///
     /// # Errors
-    /// See the call; and when no leader was found in time.
+    /// Returns the error of the checks or the handler, or [`Refusal::Unavailable`] if no leader
+    /// responds before the deadline.
     pub(crate) fn call<'a, C: Call>(
         &'a self,
         caller: &'a Caller,
         call: &'a C,
     ) -> BoxFuture<'a, Result<C::Answer, Refusal>> {
-        // Boxed, so that all that a call may wait for is no part of the type of each function that makes one: the compiler
-        // would go through it again for each of them.
+        // Boxing keeps this large future out of the type of every caller, where the compiler would
+        // process it again each time.
         Box::pin(self.check_and_bring(caller, call))
     }
 
@@ -117,13 +122,13 @@ impl Service {
             answer = self.until_answered(caller, call) => answer?,
             () = self.until_waits_end() => nothing,
         };
-        // What the user may do can have changed meanwhile.
+        // The user's permissions may have changed during the long poll.
         self.node.allow(&caller.access, call.subject())?;
         Ok(answer)
     }
 
-    /// Resolves when this node stops and nobody is to wait for messages here any more: that would delay shutdown, and end
-    /// with an error.
+    /// Completes when long polls must end because the node is stopping. Otherwise they would delay
+    /// shutdown and then fail.
     async fn until_waits_end(&self) {
         self.node.stop.cancelled().await;
         tokio::time::sleep(LAST_MESSAGES_WITHIN).await;
@@ -149,7 +154,8 @@ impl Service {
         loop {
             let known = leadership.borrow_and_update().clone();
             match &known {
-                // A leader that lost its majority gets no answer: then the call is held like any other.
+                // A leader that has lost its quorum never completes the request, so apply the same
+                // timeout as when there is no leader.
                 Leadership::Local { .. } => {
                     let outcome =
                         tokio::time::timeout_at(give_up, carry_out(&self.node, caller, call));
@@ -157,23 +163,25 @@ impl Service {
                         Ok(Ok(answer)) => return Ok(answer),
                         Ok(Err(Failure::Refused(refusal))) => return Err(refusal),
                         Ok(Err(Failure::Elsewhere(error))) => {
-                            tracing::debug!(%error, "trying again");
+                            tracing::debug!(%error, "retrying the request");
                         }
-                        Err(_) => tracing::debug!("no outcome in time"),
+                        Err(_) => tracing::debug!("request timed out on the leader"),
                     }
                 }
-                // A stalled or partitioned leader never answers, even after the others have elected a new one.
+                // Also watch for a leader change: a stalled or partitioned leader never responds,
+                // even after a new one is elected.
                 Leadership::Remote { peer_address, .. } => tokio::select! {
                     biased;
                     answer = relay::ask(&self.node, peer_address, caller, call) => match answer {
                         Ok(Ok(answer)) => return Ok(answer),
                         Ok(Err(Failure::Refused(refusal))) => return Err(refusal),
                         Ok(Err(Failure::Elsewhere(error))) => {
-                            tracing::debug!(%error, "the asked node did not carry out a call");
+                            tracing::debug!(%error, "peer did not execute the forwarded request");
                         }
                         Err(status) => {
-                            tracing::debug!(%status, "a relayed call failed");
-                            // What the leader itself answers has no source.
+                            tracing::debug!(%status, "failed to forward the request");
+                            // Only transport errors have a source; a status from the leader has
+                            // none.
                             if status.source().is_some() && !lost.contains(&known) {
                                 lost.push(known.clone());
                             }
@@ -183,13 +191,13 @@ impl Service {
                         }
                     },
                     () = until_changed(&mut leadership, &known) => {
-                        tracing::debug!("the leader changed while a call was with it");
+                        tracing::debug!("leader changed during a forwarded request");
                         continue;
                     }
                 },
                 Leadership::None => (),
             }
-            // Held until there is news, or for a moment when the failure was only passing.
+            // Wait for a leader change, or back off briefly in case the failure was transient.
             let until = give_up.min(Instant::now() + retry_after);
             tokio::select! {
                 () = until_changed(&mut leadership, &known) => retry_after = RETRY_AFTER,
@@ -205,10 +213,11 @@ impl Service {
     }
 }
 
-/// Carries out a call at this node, if it leads.
+/// Executes a request if this node is the leader.
 ///
-/// A leader whose process was paused may not know yet that another node took over, nor what was stored since. So it confirms
-/// that it still leads before it refuses a call because of its state: a consumer resets an offset that is refused.
+/// A leader whose process was paused may have been replaced and have stale state. It therefore
+/// confirms its leadership before returning an error that depends on the state. For example, a
+/// consumer resets its offset when that offset is rejected.
 async fn carry_out<C: Call>(node: &Node, caller: &Caller, call: &C) -> Result<C::Answer, Failure> {
     let not_leading = || Failure::Elsewhere(ProposeError::NotLeader);
     let term = node.leading_term().ok_or_else(not_leading)?;
@@ -229,7 +238,8 @@ async fn carry_out_by_state<C: Call>(
     caller: &Caller,
     call: &C,
 ) -> Result<C::Answer, Failure> {
-    // Another broker group may have deleted the topic, and messages that are stored in it now would go with it.
+    // Wait for the metadata sync. Another broker group may have deleted the topic, and messages
+    // stored now would be deleted with it.
     if let Some(topic) = call.stores_in()
         && !node.is_synced()
     {
@@ -255,7 +265,7 @@ async fn carry_out_by_state<C: Call>(
     proposer::for_client(&caller.address, call.carry_out(node, caller)).await
 }
 
-/// Checks the names of what a call is about.
+/// Validates the topic and consumer group names of a request.
 pub(crate) fn check_names(subject: Subject<'_>) -> Result<(), Refusal> {
     if let Some(topic) = subject.topic {
         names::topic(topic).map_err(|error| Refusal::topic_name(&error))?;
@@ -266,7 +276,8 @@ pub(crate) fn check_names(subject: Subject<'_>) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Waits until another node leads than `known`. Forever when Raft has ended: the process will, too.
+/// Waits until the leadership differs from `known`. Never completes if Raft has stopped, because
+/// the process then exits.
 async fn until_changed(leadership: &mut watch::Receiver<Leadership>, known: &Leadership) {
     if leadership.wait_for(|now| now != known).await.is_err() {
         std::future::pending().await
@@ -277,15 +288,16 @@ fn not_in_time(node: &Node, known: &Leadership) -> Refusal {
     let broker_group = &node.config.broker_group;
     Refusal::Unavailable(match known {
         Leadership::None => format!(
-            "broker group {broker_group} has no leader at the moment (a majority of its nodes must be up); try again"
+            "broker group {broker_group} has no leader (a quorum of its nodes must be running); \
+             retry later"
         ),
-        _ => format!("the leader of broker group {broker_group} did not answer in time; try again"),
+        _ => format!("timed out waiting for the leader of broker group {broker_group}; retry"),
     })
 }
 
 fn leaders_lost() -> Refusal {
     Refusal::Unavailable(format!(
-        "{LEADERS_LOST_MAX} leaders were lost while they handled this request; it is not tried again"
+        "{LEADERS_LOST_MAX} leaders failed while handling this request; it will not be retried"
     ))
 }
 
@@ -301,7 +313,8 @@ mod tests {
     use crate::lanes::Filter;
     use crate::produce::Recall;
 
-    /// Leaders that die of what they are sent. `next` tells who leads after a given number of them have died.
+    /// Simulates leaders that crash when they receive a request. `next` returns the leadership
+    /// after a given number of crashes.
     async fn lose_leaders(
         listener: TcpListener,
         leaders: watch::Sender<Leadership>,
@@ -316,7 +329,8 @@ mod tests {
         }
     }
 
-    /// What a call is answered that ends with a refusal where it is carried out.
+    /// Sends a request that any leader would reject while remote leaders crash, and returns the
+    /// error.
     async fn call(next: impl Fn(u64, Leadership) -> Leadership) -> Refusal {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let peer_address = listener.local_addr().unwrap().to_string();

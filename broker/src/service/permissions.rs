@@ -1,7 +1,8 @@
-//! Which permission each request needs: the one table for all protocols.
+//! The permission table, shared by all protocols.
 //!
-//! What a request is about (its topic, its consumer group) is found where it is carried out: see [`super::access`]. Names of
-//! methods are written as in Rust. A request of classic clients needs what the method needs that `remoting::permissions` names.
+//! The table maps gRPC method names, in `snake_case`, to the required actions.
+//! `remoting::permissions` maps each remoting request code to one of these methods. The topic and
+//! consumer group to check are supplied where the request is handled; see [`super::access`].
 
 use crate::call::RequestName;
 use crate::call::RequestName::Code;
@@ -15,18 +16,18 @@ use crate::state::rules::Action::Pub;
 use crate::state::rules::Action::Sub;
 use crate::state::rules::Action::Update;
 
-/// What a user needs: one of the actions on the topic that a request names, one on the consumer group, and one on the
-/// cluster. Where there are none, nothing is needed.
+/// The permission that a request requires: any one of the listed actions on its topic, on its
+/// consumer group and on the cluster. An empty list requires nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Need {
     pub(super) topic: &'static [Action],
     pub(super) group: &'static [Action],
     pub(super) cluster: &'static [Action],
-    /// Only super users may do it, whatever policies say.
+    /// Whether the request is restricted to super users, regardless of policies.
     pub(super) super_user: bool,
 }
 
-/// Every user may do it.
+/// The permission for requests that any authenticated user may make.
 const NOTHING: Need = Need { topic: &[], group: &[], cluster: &[], super_user: false };
 const SUPER_USER: Need = Need { super_user: true, ..NOTHING };
 
@@ -38,7 +39,7 @@ const fn group(group: &'static [Action]) -> Need {
     Need { group, ..NOTHING }
 }
 
-/// The same on the topic and on the consumer group, as far as a request names them.
+/// Requires one of `actions` on both the topic and the consumer group, if the request names them.
 const fn both(actions: &'static [Action]) -> Need {
     Need { topic: actions, group: actions, ..NOTHING }
 }
@@ -48,22 +49,22 @@ const fn cluster(cluster: &'static [Action]) -> Need {
 }
 
 impl RequestName {
-    /// What it needs. `None`: it is not in the table. `broker/src/remoting/session.rs` tests that this is so only for what
-    /// nobody answers.
+    /// Returns the required permission, or `None` if the method is not in the table. A test in
+    /// `broker/src/remoting/session.rs` checks that only unsupported requests lack an entry.
     pub(crate) fn row(self) -> Option<Need> {
         let (Method(method) | Code(_, method)) = self;
         Some(match method {
             "query_route" => topic(&[Pub, Sub, Get]),
-            // Addresses, which every name server tells.
+            // Returns only addresses, which every name server already exposes.
             "list_broker_groups" => NOTHING,
-            // Checks the syntax of a filter.
+            // Only validates the syntax of a filter.
             "check_filter" => NOTHING,
-            // A client speaks for itself only.
+            // A client can terminate only itself.
             "notify_client_termination" => NOTHING,
 
             "send_message" | "end_transaction" | "recall_message" => topic(&[Pub]),
 
-            // Topics are those to which a client sends: the broker asks it about transactions there.
+            // The topics are the ones that the client publishes to and gets transaction checks for.
             "telemetry" => Need { topic: &[Pub], ..group(&[Sub]) },
             "heartbeat" => group(&[Sub]),
 
@@ -77,9 +78,9 @@ impl RequestName {
             "get_offset" | "query_offset" => both(&[Sub, Get]),
             "update_offset" => both(&[Sub, Update]),
 
-            // These show messages.
+            // These methods expose message contents.
             "peek_messages" | "find_messages" | "message_history" => both(&[Sub, Get]),
-            // Gives one to whatever client it names.
+            // Delivers a message to any client that the request names.
             "consume_directly" => Need { cluster: &[Update], ..both(&[Sub, Get]) },
 
             "create_topic" => topic(&[Create]),
@@ -87,7 +88,7 @@ impl RequestName {
             "delete_topic" | "undelete_topic" => topic(&[Delete]),
             "create_group" => group(&[Create]),
             "update_group" | "purge_dead_letters" => group(&[Update]),
-            // It sends, and consumers of the group can make up dead letters.
+            // Redriving publishes to the topic, and the group's consumers can forge dead letters.
             "redrive_dead_letters" => Need { topic: &[Pub], ..group(&[Update]) },
             "delete_group" => group(&[Delete]),
             "reset_offset" => both(&[Update]),
@@ -103,29 +104,31 @@ impl RequestName {
             "create_user" | "update_user" | "delete_user" | "list_users" | "update_policies" => {
                 SUPER_USER
             }
-            // It deletes messages of any topic.
+            // Accepting a loss deletes messages of any topic.
             "accept_loss" => SUPER_USER,
-            // These show everything, the secret keys of all users too.
+            // Backups expose all data, including the secret keys of all users.
             "begin_backup" | "read_backup_file" | "read_backup_log" | "note_backup" => SUPER_USER,
 
             _ => return None,
         })
     }
 
-    /// The same. What is not in the table is for super users only.
+    /// Returns the required permission. Methods that are not in the table are restricted to super
+    /// users.
     pub(super) fn need(self) -> Need {
         self.row().unwrap_or(SUPER_USER)
     }
 
-    /// Whether it only tells names and figures: it shows no message, and changes nothing.
+    /// Returns whether the request only reads names and statistics, without exposing messages or
+    /// changing anything.
     pub(crate) fn tells_figures_only(self) -> bool {
         let Need { topic, group, cluster, super_user } = self.need();
         let mut actions = [topic, group, cluster].into_iter().flatten();
         !super_user && actions.all(|action| matches!(action, Get | List))
     }
 
-    /// Whether it changes something about topics, groups or nodes, or is for super users: such requests are in the audit
-    /// log.
+    /// Returns whether the request modifies topics, groups or nodes, or is restricted to super
+    /// users. These requests are written to the audit log.
     pub(crate) fn is_change(self) -> bool {
         let Need { topic, group, cluster, super_user } = self.need();
         let changes = |actions: &[Action]| {
@@ -156,7 +159,7 @@ mod tests {
                     }
                     name.push(letter.to_ascii_lowercase());
                 }
-                assert!(Method(name.leak()).row().is_some(), "{} has none", method.name());
+                assert!(Method(name.leak()).row().is_some(), "{} has no entry", method.name());
                 count += 1;
             }
         }

@@ -1,6 +1,7 @@
-//! Pulls that a follower answers from its own log, so that a backlog does not travel from the leader to a node that has it.
+//! Follower reads for pulls: a follower serves a backlog from its local log instead of fetching it
+//! from the leader.
 //!
-//! The leader allows that for a moment at a time, and is told afterwards how much was read.
+//! The leader grants each reader a short lease, after which the follower reports how much was read.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -16,25 +17,28 @@ use crate::consume::NotePull;
 use crate::consume::Pull;
 use crate::consume::Pulled;
 
-/// How long a consumer may keep reading a queue after the leader has allowed it. To ask for each pull takes a third of the
-/// time of a consumer that catches up. Offsets that come with these pulls are not committed: the next one has a later offset.
+/// The duration of a read lease. Checking with the leader on every pull would cost a catching-up
+/// consumer a third of its time. Offsets carried by pulls under a lease are not committed, because
+/// the next pull carries a later offset.
 const ALLOWED_FOR: Duration = Duration::from_millis(100);
-/// Time limit for the report afterwards. If it is lost, metrics lack these messages.
+/// The timeout for the report at the end of a lease. If the report is lost, the metrics undercount.
 const REPORTED_WITHIN: Duration = Duration::from_secs(3);
 
-/// A client's address, and [`NotePull::read_by`].
+/// The key of a lease: the client's address and [`NotePull::read_by`].
 type Reader = (String, (String, u32, i64));
 
-/// The readers that may continue, and the bytes of each message that they have read since.
+/// The readers that hold a lease, with the sizes of the messages that they have read but not yet
+/// reported.
 pub(super) type Unreported = Mutex<HashMap<Reader, Vec<u64>>>;
 
 impl Service {
-    /// Like [`Self::call`], but this node answers if it can.
+    /// Serves a pull from this follower's log if possible, and otherwise through [`Self::call`].
     ///
     /// # Errors
     /// See [`Self::call`].
     pub(crate) async fn pull(&self, caller: &Caller, pull: &Pull) -> Result<Pulled, Refusal> {
-        // Not left to `call`: this node reads before it makes one, and makes none for a reader that may continue.
+        // Authorize here, because the local read happens before any request to the leader, and a
+        // reader with a lease makes no such request.
         self.node.allow(&caller.access, pull.subject())?;
         if let Some((pulled, note)) = Box::pin(pull.read_at_follower(&self.node, caller)).await
             && self.is_allowed(caller, note).await
@@ -45,7 +49,8 @@ impl Service {
         self.call(caller, pull).await
     }
 
-    /// Whether the consumer may have what this node has read. Asks the leader, unless it has just said so.
+    /// Returns whether the locally read messages may be delivered. Requests a lease from the leader
+    /// unless the reader holds one.
     async fn is_allowed(&self, caller: &Caller, note: NotePull) -> bool {
         let reader = (caller.address.clone(), note.read_by());
         if let Some(sizes) = self.unreported.lock().get_mut(&reader) {
@@ -57,7 +62,7 @@ impl Service {
         }
         self.unreported.lock().entry(reader.clone()).or_default();
         let service = self.clone();
-        // The pull's own answer is not to stay counted.
+        // Use a new permit, so that the report does not keep the pull's response charged.
         let answer = self.node.memory.answer(&caller.client_id, &caller.address);
         let deadline = Instant::now() + ALLOWED_FOR + REPORTED_WITHIN;
         let caller = Caller { answer, deadline, ..caller.clone() };
@@ -65,7 +70,7 @@ impl Service {
             tokio::time::sleep(ALLOWED_FOR).await;
             let sizes = service.unreported.lock().remove(&reader).unwrap_or_default();
             if !sizes.is_empty() {
-                // The consumer has the messages, whatever the leader says.
+                // The consumer already has the messages, so the result does not matter.
                 let _ = service.call(&caller, &note.with_further(sizes)).await;
             }
         });
@@ -99,7 +104,7 @@ mod tests {
             assert_eq!((pulled.messages.len(), pulled.next_offset), (32, 32));
             Some(note)
         };
-        assert!(read(1).await.is_none(), "only the leader knows that there is no more");
+        assert!(read(1).await.is_none(), "only the leader can confirm the end of the queue");
         let (service, late) = (Service::new(node.clone()), read(0).await.unwrap());
         for _ in 0..3 {
             assert!(service.is_allowed(&caller, read(0).await.unwrap()).await);

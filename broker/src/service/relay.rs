@@ -1,4 +1,5 @@
-//! Calls on their way to the leader, and notices on their way to clients, over the peer port.
+//! Forwarding over the peer port: client requests to the leader, and notifications to the node that
+//! a client is connected to.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -67,22 +68,23 @@ use crate::produce::EndTransaction;
 use crate::produce::Recall;
 use crate::produce::SendMessages;
 
-/// Bytes of one part of an answer. The asking node has room for the first, and takes the others when it has more.
+/// The maximum size of a response chunk. The forwarding node always accepts the first chunk, and
+/// reads the rest once its memory budget allows.
 const PART_BYTES_MAX: usize = 256 << 10;
 
-/// What the leader says to a call.
+/// The leader's result for a forwarded request.
 #[derive(Serialize, Deserialize)]
 enum Outcome<A> {
     Answered(A),
     Refused(Refusal),
-    /// The asked node does not lead, or does not know the outcome.
+    /// The peer is not the leader, or the outcome is unknown.
     Elsewhere,
 }
 
-/// Asks the node at `peer_address` to carry out a call.
+/// Forwards a request to the leader at `peer_address`.
 ///
 /// # Errors
-/// There was no answer; or, within the answer, those of the call.
+/// The outer error means that no valid response arrived. The inner error comes from the handler.
 pub(super) async fn ask<C: Call>(
     node: &Node,
     peer_address: &str,
@@ -100,10 +102,10 @@ pub(super) async fn ask<C: Call>(
     Box::pin(ask_at::<C>(node.peer(peer_address).ok_or_else(no_address)?, caller, encoded)).await
 }
 
-/// Asks the leader of another broker group to carry out a call.
+/// Forwards a request to the leader of another broker group.
 ///
 /// # Errors
-/// As the call; elsewhere when there was no answer.
+/// Returns the handler's error, or [`Failure::Elsewhere`] if no valid response arrived.
 pub(super) async fn ask_broker_group<C: Call>(
     node: &Node,
     broker_group_id: u64,
@@ -115,12 +117,12 @@ pub(super) async fn ask_broker_group<C: Call>(
         ask_at::<C>(leader, caller, encode(call)?.into()).await
     };
     answer.await.unwrap_or_else(|status| {
-        tracing::debug!(%status, "another broker group did not answer");
+        tracing::debug!(%status, "failed to forward the request to another broker group");
         Err(Failure::Elsewhere(ProposeError::Unknown))
     })
 }
 
-/// Asks with a gRPC call of its own.
+/// Forwards a request in a dedicated gRPC call and reassembles the chunked response.
 async fn ask_at<C: Call>(
     mut peer: Peer,
     caller: &Caller,
@@ -131,7 +133,8 @@ async fn ask_at<C: Call>(
     let mut answer = Vec::new();
     while let Some(wire::RelayedAnswer { part, .. }) = parts.message().await? {
         if answer.len() == PART_BYTES_MAX {
-            // Until there is room, the leader holds the rest: not for longer than the client waits.
+            // The leader buffers the remaining chunks until this node has capacity, but no longer
+            // than the client's deadline.
             let held = caller.answer.until_relayed_held(answer.len());
             if !tokio::time::timeout_at(caller.deadline, held).await.unwrap_or(false) {
                 return Ok(Err(too_many_answers().into()));
@@ -157,7 +160,7 @@ fn relayed<C: Call>(caller: &Caller, call: Bytes) -> wire::RelayedCall {
 }
 
 fn too_late() -> Status {
-    Status::deadline_exceeded("no answer before the deadline of the call")
+    Status::deadline_exceeded("no response before the request deadline")
 }
 
 fn outcome<C: Call>(answer: &[u8]) -> Result<Result<C::Answer, Failure>, Status> {
@@ -169,22 +172,23 @@ fn outcome<C: Call>(answer: &[u8]) -> Result<Result<C::Answer, Failure>, Status>
 }
 
 fn encode(value: &impl Serialize) -> Result<Vec<u8>, Status> {
-    // With names, so that nodes of neighbouring versions understand each other.
+    // Encode field names, so that nodes of adjacent versions stay compatible.
     rmp_serde::to_vec_named(value).map_err(|error| Status::internal(error.to_string()))
 }
 
 fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Status> {
     rmp_serde::from_slice(bytes).map_err(|error| {
         Status::invalid_argument(format!(
-            "not understood; is the other node of another version? {error}"
+            "failed to decode a peer message (the peer may run a different version): {error}"
         ))
     })
 }
 
-/// Serves the other nodes of the group.
+/// The gRPC service that handles requests and notifications forwarded by other nodes.
 pub(crate) struct RelayService {
     node: Node,
-    /// Those that serve clients: Raft's, on which requests arrive here, are few.
+    /// The runtime that serves clients. Forwarded requests arrive on the Raft runtime, which has
+    /// few threads.
     threads: task::Handle,
 }
 
@@ -258,14 +262,14 @@ impl Relay for RelayService {
     }
 }
 
-/// Counts the bytes of a call. Those of all other nodes together count as one connection.
+/// Charges a forwarded request to the memory budget. All peers together count as one connection.
 fn hold(node: &Node, call: &wire::RelayedCall) -> Result<HeldRequest, Status> {
     let held = node.memory.request(None);
-    let text = "this node holds too many bytes of requests; try again in a moment";
+    let text = "request memory limit reached for this node; retry with backoff";
     if held.add(call.call.len()) { Ok(held) } else { Err(Status::resource_exhausted(text)) }
 }
 
-/// Carries out the calls of a stream side by side, each until its deadline.
+/// Handles the requests of a multiplexed stream concurrently, each until its deadline.
 async fn answer_all(
     node: Node,
     mut calls: Streaming<wire::RelayedCall>,
@@ -274,7 +278,7 @@ async fn answer_all(
     let node = Arc::new(node);
     let places = Arc::new(Semaphore::new(CALLS_MAX));
     while let Ok(Some(call)) = calls.message().await {
-        // An error means that the semaphore was closed, which nobody does.
+        // This cannot fail, because the semaphore is never closed.
         let Ok(place) = places.clone().acquire_owned().await else { return };
         let (node, answers) = (node.clone(), answers.clone());
         task::spawn(async move {
@@ -287,14 +291,14 @@ async fn answer_all(
                 Ok(answer) => (answer.bytes, String::new()),
                 Err(status) => (Bytes::new(), status.to_string()),
             };
-            // An error means that the asking node has gone.
+            // An error means that the forwarding node has disconnected.
             let _ = answers.send(wire::RelayedAnswer { part, number, error }).await;
             drop(place);
         });
     }
 }
 
-/// An encoded answer.
+/// An encoded response, with the receipt handles to confirm once it is sent.
 struct Answer {
     bytes: Bytes,
     receipt_handles: Vec<String>,
@@ -311,7 +315,7 @@ impl Answer {
         futures::stream::poll_fn(move |_| {
             let part = parts.pop_front();
             if part.is_none() {
-                // All of it is on its way.
+                // The whole response has been passed to the transport.
                 consume::confirm(&node, &receipt_handles);
                 held.hold(0);
             }
@@ -327,13 +331,14 @@ async fn answer(node: &Node, request: wire::RelayedCall) -> Result<Answer, Statu
         name, client_id, language, client_address, timeout_ms, call, user, ..
     } = request;
     let user = Some(user).filter(|user| !user.is_empty());
-    // The node that was called may not know the client.
+    // Check the owner of the client ID again, because the forwarding node may not have the client
+    // registered.
     let seen = node.clients.seen(&client_id, user.as_deref());
     let caller = Caller {
         answer: node.memory.answer(&client_id, &client_address),
         client_id,
         language,
-        // Names already contain it.
+        // Topic and group names are already qualified with the namespace.
         namespace: String::new(),
         address: client_address,
         deadline: Instant::now() + Duration::from_millis(timeout_ms),
@@ -343,7 +348,7 @@ async fn answer(node: &Node, request: wire::RelayedCall) -> Result<Answer, Statu
         let bytes = encode(&Outcome::<()>::Refused(refusal))?.into();
         return Ok(Answer { bytes, receipt_handles: Vec::new(), held: caller.answer });
     }
-    // `fuzz` lists these, too.
+    // Keep this list in sync with `fuzz`.
     match name.as_str() {
         SendMessages::NAME => carry_out_as::<SendMessages>(node, caller, &call).await,
         Receive::NAME => carry_out_as::<Receive>(node, caller, &call).await,
@@ -371,13 +376,14 @@ async fn answer(node: &Node, request: wire::RelayedCall) -> Result<Answer, Statu
         LockQueues::NAME => carry_out_as::<LockQueues>(node, caller, &call).await,
         Create::NAME => carry_out_as::<Create>(node, caller, &call).await,
         _ => Err(Status::unimplemented(format!(
-            "raftmq {} at this node knows no call {name:?}: finish the upgrade",
+            "raftmq {} on this node does not support request {name:?}; finish the upgrade",
             env!("CARGO_PKG_VERSION")
         ))),
     }
 }
 
-/// Boxed for the same reason as [`super::Service::call`].
+/// Handles an encoded request of type `C`. The future is boxed to reduce compile time, as in
+/// [`super::Service::call`].
 fn carry_out_as<'a, C: Call>(
     node: &'a Node,
     caller: Caller,
@@ -406,7 +412,7 @@ async fn decode_and_carry_out<C: Call>(
     Ok(Answer { bytes, receipt_handles, held: caller.answer })
 }
 
-/// See [`crate::fuzzing::relayed`].
+/// Decodes `bytes` as every message type that peers exchange. See [`crate::fuzzing::relayed`].
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn fuzz(bytes: &[u8]) {
     fn call_and_answer<C: Call>(bytes: &[u8]) {
@@ -474,13 +480,13 @@ mod tests {
         let others = node.memory.request(None);
         others.add(64 << 20);
         assert_eq!(call(1 << 20).await, Code::ResourceExhausted);
-        assert_eq!(call(1 << 10).await, Code::Unimplemented, "small ones have a reserve");
+        assert_eq!(call(1 << 10).await, Code::Unimplemented, "small requests have a reserve");
         drop(others);
         assert_eq!(call(1 << 20).await, Code::Unimplemented);
         assert_eq!(node.memory.request_bytes(), 0);
     }
 
-    /// Serves `relay`, and returns its address.
+    /// Starts a server for `relay` and returns its address.
     async fn serve(relay: impl Relay) -> String {
         let listener = Listener::bind("127.0.0.1:0", None).await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -489,7 +495,7 @@ mod tests {
         address
     }
 
-    /// A call that shares the stream, and is refused with the name of its topic or group.
+    /// Returns a request that uses the shared stream and fails with an error that contains `name`.
     fn ack(name: &str) -> Ack {
         Ack { topic: name.to_owned(), group: name.to_owned(), receipt_handles: Vec::new() }
     }
@@ -501,7 +507,7 @@ mod tests {
         let leader = serve(RelayService::new(node.clone())).await;
         let (caller, stream) = (Caller::for_test(&node), node.call_stream(&leader).unwrap());
         let unknown = wire::RelayedCall { timeout_ms: 10_000, ..Default::default() };
-        assert!(stream.call(unknown).await.is_err(), "it fails alone");
+        assert!(stream.call(unknown).await.is_err(), "an unknown request must fail");
         let calls = (0..3 * STREAMED_WAITING_MAX).map(async |number| {
             let name = format!("n{number}n");
             let call = relayed::<Ack>(&caller, encode(&ack(&name)).unwrap().into());
@@ -531,7 +537,7 @@ mod tests {
                 outcomes = futures::future::join_all(calls) => outcomes,
                 outcomes = dies => outcomes,
             };
-            // By its source, the service counts the leader as lost.
+            // The service recognizes a failed leader by the presence of an error source.
             for status in outcomes.into_iter().map(Result::unwrap_err) {
                 assert!(std::error::Error::source(&status).is_some(), "{status}");
             }
@@ -539,10 +545,10 @@ mod tests {
         }
     }
 
-    /// Nothing begins with this byte.
+    /// A byte that is never a valid MessagePack marker.
     const NO_ANSWER: u8 = 0xc1;
 
-    /// A leader whose answers are large.
+    /// A mock leader that returns large responses.
     struct Large;
 
     #[tonic::async_trait]
@@ -597,17 +603,17 @@ mod tests {
         let ask_for = |caller| Box::pin(ask(&node, &leader, caller, &recall));
         let patience = Duration::from_secs(20);
         let outcome = tokio::time::timeout(patience, ask_for(&hasty)).await;
-        assert!(outcome.is_ok(), "it waits for longer than its client");
+        assert!(outcome.is_ok(), "the request outlived its deadline");
         let mut asked = Vec::from_iter((0..100).map(|_| ask_for(&lazy)));
         for _ in 0..30 {
             let next = tokio::time::timeout(patience, futures::future::select_all(asked)).await;
-            let (outcome, _, others) = next.expect("all of them wait");
+            let (outcome, _, others) = next.expect("excess requests should be rejected");
             let is_refused = matches!(outcome, Ok(Err(Failure::Refused(Refusal::OverLimit(_)))));
             assert!(is_refused, "{outcome:?}");
             asked = others;
         }
         let outcome = tokio::time::timeout(patience, ask_for(&other)).await;
-        let status = outcome.expect("it waits behind unread answers").unwrap_err();
+        let status = outcome.expect("unread responses should not block other clients").unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument, "{status}");
     }
 

@@ -1,4 +1,4 @@
-//! How many messages the group takes and gives out: the leader knows it.
+//! Requests for the throughput statistics of the broker group, which the leader maintains.
 
 use serde::Deserialize;
 use serde::Serialize;
@@ -13,16 +13,17 @@ use crate::node::traffic::Consumed;
 use crate::state::State;
 use crate::state::Total;
 
-/// Messages since the group was created, and messages per second over the last 10 s, 1 min and 10 min.
+/// The message count since the broker group was created, and the rates over the last 10 s, 1 min
+/// and 10 min.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Flow {
     pub(crate) total: u64,
     pub(crate) per_second: [f64; 3],
-    /// `total` when yesterday began, and when today began (UTC).
+    /// The value of `total` at the start of yesterday and at the start of today (UTC).
     pub(crate) day_begins: [u64; 2],
 }
 
-/// What came in, and what went out.
+/// A request for the `[inbound, outbound]` message statistics.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct GetTraffic;
 
@@ -46,7 +47,7 @@ impl Call for GetTraffic {
     }
 }
 
-/// How long the leader took to store a send: see [`crate::node::traffic::Traffic::send_ms`].
+/// A request for the leader's average send latency. See [`crate::node::traffic::Traffic::send_ms`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct GetSendTime;
 
@@ -63,7 +64,8 @@ impl Call for GetSendTime {
     }
 }
 
-/// What each of these consumer groups got in the last minute from a topic, or from all.
+/// A request for the volume delivered to each of `groups` in the last minute, from one topic or
+/// from all topics.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct GetConsumed {
     pub(crate) groups: Vec<String>,
@@ -79,7 +81,7 @@ impl Call for GetConsumed {
     }
 
     async fn carry_out(&self, node: &Node, _: &Caller) -> Result<Vec<Consumed>, Failure> {
-        // Nothing has the id 0.
+        // ID 0 is never assigned, so an unknown topic or group yields zero.
         let topic_id = self.topic.as_ref().map(|topic| node.topic_id(topic).unwrap_or(0));
         let id = |state: &State, group: &String| Some(state.group(group).map_or(0, |it| it.id));
         let group_ids = node.state.find_all(&self.groups, id).into_iter();

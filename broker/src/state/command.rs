@@ -1,38 +1,39 @@
-//! Commands in the body of a log entry.
+//! State machine commands and their encoding in the body of a log entry.
 //!
-//! An entry holds what arrived together. All integers are little-endian; the layouts are also documented in
-//! `docs/formats.md`.
+//! One entry holds a batch of commands that were proposed at about the same time. All integers are
+//! little-endian. `docs/formats.md` also documents these layouts.
 //!
-//! Entry body, 16 bytes and the commands:
+//! An entry body is a 16-byte header followed by the commands:
 //!
 //! | offset | bytes | field |
 //! |---|---|---|
 //! | 0 | 1 | version, 2 |
 //! | 1 | 3 | zero |
 //! | 4 | 4 | number of commands |
-//! | 8 | 8 | leader's time, milliseconds since 1970 |
+//! | 8 | 8 | leader's timestamp, Unix time in milliseconds |
 //!
-//! Command, 8 bytes and its body: kind (1), zero (3), body length (4). The bodies of a send and of a
-//! carry are laid out below; all others are protobuf messages (`raftmq/v1/command.proto`).
+//! A command is an 8-byte header followed by its body. The header holds the kind (1 byte), zeros
+//! (3) and the body length (4). Send and relocate commands have the layouts below. All other bodies
+//! are protobuf messages from `raftmq/v1/command.proto`.
 //!
-//! Send: topic id (4), number of messages (4), then for each message:
+//! A send body holds the topic ID (4) and the number of messages (4), then for each message:
 //!
 //! | offset | bytes | field |
 //! |---|---|---|
-//! | 0 | 4 | queue id |
+//! | 0 | 4 | queue ID |
 //! | 4 | 4 | record length |
-//! | 8 | 8 | hash of the tag, 0 without one |
-//! | 16 | 8 | hash of the message group, 0 without one; of a compacted topic that of the key |
-//! | 24 | 8 | milliseconds since 1970: when it is due, or first checked; of a compacted topic another hash of the key |
-//! | 32 | 2 | length of the message id |
-//! | 34 | 1 | release: 0 at once, 1 at that time, 2 with its transaction; of a compacted topic 3, or 4 to delete the key |
+//! | 8 | 8 | tag hash, or 0 |
+//! | 16 | 8 | message group hash, or 0; in a compacted topic, the first key hash |
+//! | 24 | 8 | due time or first check time (Unix ms); in a compacted topic, the second key hash |
+//! | 32 | 2 | message ID length |
+//! | 34 | 1 | visibility: 0 immediate, 1 delayed, 2 on commit, 3 compacted, 4 tombstone |
 //! | 35 | 1 | number of key hashes |
-//! | 36 | … | key hashes (8 each), message id, then the record: an encoded `apache.rocketmq.v2.Message` |
+//! | 36 | … | key hashes (8 each), message ID, record (an encoded `apache.rocketmq.v2.Message`) |
 //!
-//! Carry: number of timers (4), then for each: due time (8), log index (8), offset (4), record length
-//! (4), record.
+//! A relocate body holds the number of timers (4), then for each timer: due time (8), log index
+//! (8), offset (4), record length (4) and the record.
 //!
-//! The record is what index entries point to: (log index, offset in the entry body, length).
+//! An index entry locates a record by log index, offset in the entry body and length.
 
 use std::collections::BTreeMap;
 use std::hash::Hash;
@@ -49,37 +50,38 @@ const VERSION: u8 = 2;
 /// The last command kind of each feature level, starting with level 1. A release that adds kinds
 /// adds a level. The proposer rejects a command until the group has its level (docs/formats.md).
 const LAST_KINDS: [u8; 1] = [39];
-/// The highest feature level that this version has.
+/// The highest feature level that this build supports.
 pub const FEATURE_LEVEL: u32 = LAST_KINDS.len() as u32;
 /// A level without features, which tests use to simulate the next release. Only builds with debug
 /// assertions accept it as a setting, and it is never the default.
 pub const TEST_FEATURE_LEVEL: u32 = FEATURE_LEVEL + 1;
-/// For errors.
+/// The name and version of this build, for error messages.
 const THIS_VERSION: &str = concat!("raftmq ", env!("CARGO_PKG_VERSION"));
-/// The kind of a send; where messages are many, most bytes of the log belong to such.
+/// The command kind of a send. In a busy broker group, sends make up most of the log.
 pub(crate) const SEND: u8 = 1;
 const ENTRY_HEADER_BYTES: usize = 16;
 const COMMAND_HEADER_BYTES: usize = 8;
 const MESSAGE_HEADER_BYTES: usize = 36;
 const CARRIED_HEADER_BYTES: usize = 24;
 
-/// Most keys of one message by which it can be found; more are kept, but not found by.
+/// The maximum number of indexed keys per message. Further keys are stored but cannot be queried.
 const KEY_HASHES_MAX: usize = u8::MAX as usize;
 
-/// Most commands of one entry; receipt nonces count on it.
+/// The maximum number of commands in a log entry. Receipt nonces are unique only within this limit.
 pub const COMMANDS_MAX: usize = 1024;
-/// Bytes for which each message, delivery or name counts that a command changes: to apply it takes as long as to write
-/// these, however small it is in the log.
+/// The cost, in bytes, of each message, delivery or name that a command changes. Applying one
+/// change takes about as long as writing this many bytes, regardless of its encoded size.
 const CHANGE_BYTES: usize = 1024;
-/// Changes that the leader puts into one command where it can divide the work. Each takes up to 10 µs to apply, and all
-/// other requests wait.
+/// The maximum number of changes per command when the leader can split the work. Each change takes
+/// up to 10 µs to apply and blocks all other requests.
 pub(crate) const CHANGES_MAX: usize = 500;
-/// What deleting a topic or consumer group counts for: it searches several tables.
+/// The number of changes charged for deleting a topic or consumer group, which scans several
+/// tables.
 const DELETION_CHANGES: usize = 20;
 
-/// What the leader decided.
+/// A state change that the leader has decided on and replicates through the log.
 #[derive(Clone, Debug, PartialEq)]
-#[allow(missing_docs, reason = "each variant is described where its message is, in command.proto")]
+#[allow(missing_docs, reason = "command.proto documents the message of each variant")]
 pub enum Command {
     Send(Send),
     CreateTopic(wire::CreateTopic),
@@ -120,12 +122,13 @@ pub enum Command {
     JoinCluster(wire::JoinCluster),
     UndeleteTopic(wire::UndeleteTopic),
     PurgeTopic(wire::PurgeTopic),
-    /// One that creates, changes or deletes a topic, consumer group or user, with the time at which that happened.
+    /// A command that creates, updates or deletes a topic, consumer group or user, together with
+    /// the version (timestamps and unique ID) of that change.
     At(Box<Command>, wire::Times),
 }
 
 impl Command {
-    /// Bytes of the messages in it.
+    /// Returns the total size of the message records in this command.
     pub(crate) fn record_bytes(&self) -> usize {
         match self {
             Self::Send(send) => send.messages.iter().map(|message| message.record.len()).sum(),
@@ -135,74 +138,79 @@ impl Command {
     }
 }
 
-/// Messages of one topic, stored all or none.
+/// A batch of messages for one topic, which is stored atomically.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Send {
-    /// The topic.
+    /// The ID of the destination topic.
     pub topic_id: u32,
-    /// At least one.
+    /// The messages to store. Never empty.
     pub messages: Vec<NewMessage>,
 }
 
 /// A message to be stored.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NewMessage {
-    /// The queue the leader chose.
+    /// The ID of the queue that the leader chose.
     pub queue_id: u32,
-    /// See [`tag_hash`].
+    /// The hash of the message's tag; see [`tag_hash`].
     pub tag_hash: u64,
-    /// See [`message_group_hash`].
+    /// The hash of the message's FIFO message group; see [`message_group_hash`].
     pub message_group_hash: u64,
-    /// See [`key_hashes`].
+    /// The hashes of the message's keys; see [`key_hashes`].
     pub key_hashes: Vec<u64>,
-    /// When consumers may see it.
+    /// The condition under which the message becomes visible to consumers.
     pub release: Release,
-    /// The client's message id, at most 65,535 bytes.
+    /// The client-assigned message ID, at most 65,535 bytes.
     pub message_id: Bytes,
     /// The encoded message.
     pub record: Bytes,
-    /// Where the record lies in the entry body; only known after decoding.
+    /// The byte offset of the record in the entry body. Only set by decoding.
     pub record_offset: u32,
 }
 
-/// When consumers may see a message.
+/// The condition under which a message becomes visible to consumers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Release {
-    /// As soon as it is stored.
+    /// The message is visible as soon as it is stored.
     #[default]
     AtOnce,
-    /// At this time, milliseconds since 1970.
+    /// The message becomes visible at the given Unix time in milliseconds.
     At(u64),
-    /// When its transaction is committed; its producer is asked first at this time.
+    /// The message becomes visible when its transaction commits. The value is the time of the first
+    /// transaction check, as Unix time in milliseconds.
     OnCommit(u64),
-    /// At once, in place of the older message with its key. Only for compacted topics.
+    /// The message is visible immediately and replaces the previous message with the same key. Only
+    /// valid for compacted topics.
     Newest {
-        /// See [`second_key_hash`]. The first one is the `message_group_hash` of the message.
+        /// The [`second_key_hash`] of the key. The message's `message_group_hash` holds the first
+        /// hash.
         key_hash: u64,
-        /// The key is forgotten some time later.
+        /// Whether the message is a tombstone, which removes its key after a grace period.
         deletes: bool,
     },
 }
 
-/// Rewritten records whose timers outlive the segments that hold them.
+/// Rewrites message records at the tail of the log, because their timers outlive the segments that
+/// contain them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Carry {
-    /// At least one.
+    /// The records to relocate. Never empty.
     pub records: Vec<Carried>,
 }
 
-/// One record that moves to the tail of the log.
+/// A message record that is rewritten at the tail of the log.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Carried {
-    /// Its timer.
+    /// The timer that references the record.
     pub timer: wire::Timer,
     /// The encoded message.
     pub record: Bytes,
-    /// Where the record lies in the entry body; only known after decoding.
+    /// The byte offset of the record in the entry body. Only set by decoding.
     pub record_offset: u32,
 }
 
-/// Hash of a message group, which decides the queue; 0 stands for none.
+/// Returns the hash of a FIFO message group, which selects the queue. Returns 0 only if the name is
+/// absent or empty.
 pub fn message_group_hash(name: Option<&str>) -> u64 {
     match name {
         None | Some("") => 0,
@@ -210,7 +218,7 @@ pub fn message_group_hash(name: Option<&str>) -> u64 {
     }
 }
 
-/// Hash of a tag for filtering; 0 stands for no tag.
+/// Returns the hash of a tag, for filtering. Returns 0 only if the tag is absent or empty.
 pub fn tag_hash(tag: Option<&str>) -> u64 {
     match tag {
         None | Some("") => 0,
@@ -218,20 +226,21 @@ pub fn tag_hash(tag: Option<&str>) -> u64 {
     }
 }
 
-/// Hash of a message key, for finding.
+/// Returns the hash of a message key, for the key index.
 pub fn key_hash(key: &str) -> u64 {
     xxhash_rust::xxh3::xxh3_64(key.as_bytes())
 }
 
-/// Another hash of a message key. With one hash alone, two of many million keys could have the same.
+/// Returns a second hash of a message key. Among many millions of keys, a single 64-bit hash could
+/// collide.
 pub fn second_key_hash(key: &str) -> u64 {
     (xxhash_rust::xxh3::xxh3_128(key.as_bytes()) >> 64) as u64
 }
 
-/// Hash of what an application puts into a message.
+/// Returns a hash of the fields of a message that the application sets.
 pub(crate) fn content_hash(message: &wire::Message) -> u64 {
     let properties: BTreeMap<_, _> = message.properties.iter().collect();
-    // Where the client says how long a message waits, each attempt to send it has another time.
+    // With a relative delay, each retry of the send has a different absolute delivery time.
     let deliver_at_ms = message.deliver_at_ms.filter(|_| message.deliver_after_ms == 0);
     let kind = (message.message_type, deliver_at_ms, message.deliver_after_ms);
     let mut hasher = xxhash_rust::xxh3::Xxh3::new();
@@ -240,12 +249,12 @@ pub(crate) fn content_hash(message: &wire::Message) -> u64 {
     hasher.finish()
 }
 
-/// How many keys of a message count: see [`key_hashes`].
+/// Returns an upper bound on the number of hashes that [`key_hashes`] returns for `keys`.
 pub(crate) fn key_count(keys: &[String]) -> usize {
     keys.len().min(KEY_HASHES_MAX)
 }
 
-/// Hashes of the keys of a message, each once: of at most the first 255 that are not empty.
+/// Returns the distinct hashes of the first 255 non-empty keys of a message.
 pub fn key_hashes(keys: &[String]) -> Vec<u64> {
     let mut hashes = Vec::new();
     for key in keys.iter().filter(|key| !key.is_empty()).take(KEY_HASHES_MAX) {
@@ -257,12 +266,13 @@ pub fn key_hashes(keys: &[String]) -> Vec<u64> {
     hashes
 }
 
-/// Why bytes are not an entry body. A committed entry that does not decode ends the process.
+/// An error from decoding an entry body. If the entry is committed, the process exits.
 #[derive(Debug, thiserror::Error)]
-#[error("not an entry body: {0}")]
+#[error("invalid log entry body: {0}")]
 pub struct DecodeError(String);
 
-/// An encoded command. Its header is written with the entry, so that large bodies are not copied for it.
+/// An encoded command body. [`encode_entry`] writes the command header, which avoids copying a
+/// large body just to prepend it.
 #[derive(Debug)]
 pub struct Encoded {
     pub(crate) kind: u8,
@@ -271,22 +281,23 @@ pub struct Encoded {
 }
 
 impl Encoded {
-    /// Bytes that it takes in an entry.
+    /// Returns the size of the command in an entry, including its header.
     pub(crate) fn size(&self) -> usize {
         COMMAND_HEADER_BYTES + self.body.len()
     }
 
-    /// What it costs, in bytes of an entry.
+    /// Returns the cost in bytes that the command adds to an entry: its size or the cost of its
+    /// changes, whichever is greater.
     pub(crate) fn cost(&self) -> usize {
         self.size().max(self.changes * CHANGE_BYTES)
     }
 
-    /// For a command that does not say itself how much it changes.
+    /// Overrides the number of changes, for a command whose contents do not reveal it.
     pub(crate) fn changing(self, changes: usize) -> Self {
         Self { changes, ..self }
     }
 
-    /// The feature level that brought its kind.
+    /// Returns the feature level that introduced this kind of command.
     pub(crate) fn feature_level(&self) -> u32 {
         LAST_KINDS.partition_point(|last| *last < self.kind) as u32 + 1
     }
@@ -343,7 +354,8 @@ pub fn encode(command: &Command) -> Encoded {
     Encoded { kind, body, changes: changes(command) }
 }
 
-/// Messages, deliveries and names that a command changes. A rare one for which only `apply` knows that fills an entry.
+/// Estimates the number of messages, deliveries and names that a command changes. A rare command
+/// whose count is known only at apply time is charged enough to fill an entry.
 fn changes(command: &Command) -> usize {
     match command {
         Command::Send(send) => send.messages.len(),
@@ -363,11 +375,11 @@ fn changes(command: &Command) -> usize {
         Command::DeleteTopic(_) | Command::PurgeTopic(_) | Command::DeleteGroup(_) => {
             DELETION_CHANGES
         }
-        // It must be the first command of its entry, so it costs a whole one.
+        // This command must be the first in its entry, so it is charged a whole entry.
         Command::AcceptLoss(_) => COMMANDS_MAX,
         Command::At(command, _) => changes(command),
         Command::Carry(carry) => carry.records.len(),
-        // Out of one queue, and into another.
+        // Each message is removed from one queue and appended to another.
         Command::Redrive(redrive) => 2 * redrive.messages.len(),
         Command::Discard(discard) => discard.messages.len(),
         Command::CreateLiteTopics(create) => create.names.len(),
@@ -428,9 +440,12 @@ fn encode_carry(carry: &Carry) -> Bytes {
     bytes.freeze()
 }
 
-/// Puts encoded commands into one entry body.
+/// Builds an entry body from the leader's timestamp and encoded commands.
+///
+/// # Panics
+/// Panics if there are more than [`COMMANDS_MAX`] commands.
 pub fn encode_entry(time_ms: u64, commands: &[Encoded]) -> Bytes {
-    assert!(commands.len() <= COMMANDS_MAX, "{} commands in an entry", commands.len());
+    assert!(commands.len() <= COMMANDS_MAX, "too many commands in one entry: {}", commands.len());
     let length: usize = commands.iter().map(Encoded::size).sum();
     let mut bytes = BytesMut::with_capacity(ENTRY_HEADER_BYTES + length);
     bytes.put_u8(VERSION);
@@ -446,36 +461,40 @@ pub fn encode_entry(time_ms: u64, commands: &[Encoded]) -> Bytes {
     bytes.freeze()
 }
 
-/// The leader's time in an entry body, in milliseconds since 1970, without a look at the commands.
+/// Returns the leader's timestamp in an entry body, as Unix time in milliseconds, without decoding
+/// the commands. Returns `None` if the header is truncated or has another version.
 pub fn entry_time_ms(body: &[u8]) -> Option<u64> {
     let header = body.first_chunk::<ENTRY_HEADER_BYTES>()?;
     let (_, time_ms) = header.split_last_chunk::<8>()?;
     (header[0] == VERSION).then(|| u64::from_le_bytes(*time_ms))
 }
 
-/// Takes an entry body apart: the leader's time and the commands.
+/// Decodes an entry body into the leader's timestamp and the commands.
 ///
 /// # Errors
-/// The bytes are not what [`encode_entry`] makes.
+/// Returns [`DecodeError`] if the body is truncated or malformed, or uses a format version or
+/// command kind that this build does not support.
 pub fn decode_entry(body: &Bytes) -> Result<(u64, Vec<Command>), DecodeError> {
     let (time_ms, commands) = decode_entry_of(body, |_| true)?;
     Ok((time_ms, commands.into_iter().map(|(_, command)| command).collect()))
 }
 
-/// Like [`decode_entry`], only commands of the kinds that are `wanted`: each with its position.
+/// Like [`decode_entry`], but decodes only the commands whose kind satisfies `wanted`, and returns
+/// each with its position in the entry.
 pub(crate) fn decode_entry_of(
     body: &Bytes,
     wanted: impl Fn(u8) -> bool,
 ) -> Result<(u64, Vec<(u64, Command)>), DecodeError> {
     let mut rest = body.clone();
-    let short = || DecodeError("it ends too early".to_owned());
+    let short = || DecodeError("unexpected end of input".to_owned());
     if rest.len() < ENTRY_HEADER_BYTES {
         return Err(short());
     }
     let version = rest.get_u8();
     if version != VERSION {
         let text = format!(
-            "it has format {version}, and {THIS_VERSION} reads {VERSION}: start the version that wrote it"
+            "unsupported format version {version} ({THIS_VERSION} supports {VERSION}); \
+             run the release that wrote the entry"
         );
         return Err(DecodeError(text));
     }
@@ -508,7 +527,8 @@ pub(crate) fn decode_entry_of(
     Ok((time_ms, commands))
 }
 
-/// The times behind a command that creates, changes or deletes a topic, consumer group or user, if it has any.
+/// Decodes the optional metadata version that follows a command that creates, updates or deletes a
+/// topic, consumer group or user.
 fn decode_times(kind: u8, body: &[u8]) -> Result<Option<wire::Times>, DecodeError> {
     if !matches!(kind, 2..=5 | 22 | 23 | 29 | 30 | 38) {
         return Ok(None);
@@ -563,7 +583,8 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
         39 => Command::PurgeTopic(message(body)?),
         other => {
             let text = format!(
-                "command kind {other} is not known to {THIS_VERSION}: start the later version that wrote it"
+                "command kind {other} is not known to {THIS_VERSION}; \
+                 upgrade to the release that wrote the entry"
             );
             return Err(DecodeError(text));
         }
@@ -571,7 +592,7 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
 }
 
 fn decode_send(body: Bytes, offset: usize) -> Result<Send, DecodeError> {
-    let short = || DecodeError("a send ends too early".to_owned());
+    let short = || DecodeError("truncated send command".to_owned());
     let total = body.len();
     let mut rest = body;
     if rest.len() < 8 {
@@ -597,7 +618,8 @@ fn decode_send(body: Bytes, offset: usize) -> Result<Send, DecodeError> {
             newest @ 3..=4 => Release::Newest { key_hash: time_ms, deletes: newest == 4 },
             other => {
                 return Err(DecodeError(format!(
-                    "release {other} is not known to {THIS_VERSION}: start the later version that wrote it"
+                    "visibility mode {other} is not known to {THIS_VERSION}; \
+                     upgrade to the release that wrote the entry"
                 )));
             }
         };
@@ -624,7 +646,7 @@ fn decode_send(body: Bytes, offset: usize) -> Result<Send, DecodeError> {
 }
 
 fn decode_carry(body: Bytes, offset: usize) -> Result<Carry, DecodeError> {
-    let short = || DecodeError("a carry ends too early".to_owned());
+    let short = || DecodeError("truncated relocate command".to_owned());
     let total = body.len();
     let mut rest = body;
     if rest.len() < 4 {
@@ -675,7 +697,7 @@ mod tests {
         let hash = |deliver_at_ms, deliver_after_ms| {
             content_hash(&wire::Message { deliver_at_ms, deliver_after_ms, ..Default::default() })
         };
-        assert_eq!(hash(Some(5), 3), hash(Some(6), 3), "it was sent again a moment later");
+        assert_eq!(hash(Some(5), 3), hash(Some(6), 3), "a later retry must have the same hash");
         let others = [hash(None, 0), hash(Some(5), 0), hash(Some(6), 0), hash(Some(5), 3)];
         assert!((0..4).all(|at| !others[at + 1..].contains(&others[at])));
     }
@@ -691,7 +713,7 @@ mod tests {
         let (time_ms, commands) = decode_entry(&entry).unwrap();
         assert_eq!((time_ms, entry_time_ms(&entry)), (77, Some(77)));
         assert_eq!(commands[0], ack);
-        let Command::Send(send) = &commands[1] else { panic!("not a send") };
+        let Command::Send(send) = &commands[1] else { panic!("expected a send command") };
         for (message, record) in send.messages.iter().zip([&b"one"[..], b"two!"]) {
             let start = message.record_offset as usize;
             assert_eq!(&entry[start..start + message.record.len()], record);
@@ -708,7 +730,8 @@ mod tests {
         }
     }
 
-    /// A new kind in an old level would be written while nodes run that end at it. Give it a new level, and a line here.
+    /// A kind added to an existing level could be written while older nodes, which exit on unknown
+    /// kinds, are still running. Add a new level instead, and list it here.
     #[test]
     fn each_feature_level_keeps_its_kinds() {
         let mut levels = vec![Vec::new(); LAST_KINDS.len()];
@@ -750,7 +773,7 @@ mod tests {
         let carry = Carry { records: vec![carried(b"one"), carried(b"two!")] };
         let entry = encode_entry(77, &[encode(&Command::Carry(carry))]);
         let (_, commands) = decode_entry(&entry).unwrap();
-        let Command::Carry(carry) = &commands[0] else { panic!("not a carry") };
+        let Command::Carry(carry) = &commands[0] else { panic!("expected a relocate command") };
         for (carried, record) in carry.records.iter().zip([&b"one"[..], b"two!"]) {
             let start = carried.record_offset as usize;
             assert_eq!(carried.timer, timer);

@@ -1,11 +1,20 @@
-//! How far a consumer group is in a topic: cursors, and what is out or held back.
+//! The state of each consumer group in each topic: cursors and unconsumed messages.
 //!
-//! Invariants: `free`, `owned`, `ready`, `message_groups` and `attempts` are indexes of the deliveries, and can be derived
-//! from them. After a reset all but `message_groups` have stale entries for what was in flight, until `Consumptions::sweep`
-//! removes them. A message group is in `message_groups` in queue order, and of its held-back messages only the first one of
-//! all can be ready.
+//! A message that the cursor has passed is consumed, *in flight* (delivered but not acknowledged)
+//! or *deferred* (not delivered yet, because of FIFO order or another member's filter). The last
+//! two are tracked as deliveries. Only the first deferred message of a message group is a delivery;
+//! later ones are *blocked* and exist only in the state store.
 //!
-//! Not here: the tables, who may have what (the leader's lanes), checks of commands (`apply`).
+//! Invariants:
+//!
+//! - `Consumption::free`, `Consumption::owned`, `Consumption::ready`, `Consumption::attempts` and
+//!   `Progress::message_groups` are secondary indexes that can be derived from the deliveries.
+//! - After an offset reset, all these indexes except `message_groups` contain stale entries until
+//!   `Consumptions::sweep` removes them.
+//! - A deferred message is ready only if it is the first unconsumed message of its message group.
+//!
+//! This module is purely in-memory. `apply` validates commands and writes the state store, and the
+//! leader's dispatchers choose which consumer receives which message.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -22,51 +31,56 @@ use super::delivery::Out;
 use super::lite::LiteConsumption;
 use super::lite::is_lite;
 
-/// How long before its time a delivery is renewed for a client that lives, so that nobody else gets the message
-/// in between.
+/// The lead time with which the leader renews a live client's delivery before it expires, so that
+/// no other consumer receives the message in between.
 pub(crate) const RENEW_BEFORE_MS: u64 = 10_000;
 
-/// How many messages held behind others one trim of a queue removes at most, for each group: `apply` reads the key of
-/// each.
+/// The maximum number of blocked messages that one trim of a queue removes per consumer group. The
+/// applier must read the key of each.
 const BEHIND_TRIMMED_MAX: u64 = 10_000;
 
-/// Deliveries by when their time runs out: (milliseconds since 1970, queue id, offset).
+/// Deliveries ordered by the end of their invisible time: (Unix time in milliseconds, queue ID,
+/// offset).
 pub(crate) type ByTime = BTreeSet<(u64, u32, u64)>;
 
-/// How far one group is in one topic.
+/// The cursors, deliveries, subscriptions and queue locks of one consumer group in one topic.
 #[derive(Clone, Debug, Default)]
 pub struct Consumption {
-    /// By queue id, as far as the group has begun to consume them; none for a topic of lite topics.
+    /// The cursors of the regular queues that the group has started to consume, by queue ID.
     pub(crate) queues: BTreeMap<u32, Progress>,
-    /// How far the group is in lite topics, and who subscribes to them.
+    /// The group's cursors in lite topics, and the subscribers of each lite topic.
     pub(crate) lite: LiteConsumption,
-    /// Handed out and not kept for a client, by attempt; suspended deliveries do not count as attempts and are under 0.
-    /// Readers compare with the maximum of the group, so that changing it costs the same however many there are. Here
-    /// and in `owned` is nothing of lite topics without subscribers.
+    /// In-flight messages that are not auto-renewed for a client, by attempt number. Suspended
+    /// deliveries do not count as attempts and are filed under 0.
+    ///
+    /// Readers compare the key with the group's attempt limit, so changing the limit takes constant
+    /// time. This index and `owned` omit lite topics that have no subscribers.
     pub(super) free: BTreeMap<u32, ByTime>,
-    /// Kept for a client while it lives.
+    /// In-flight messages that the leader auto-renews while their client is alive.
     pub(crate) owned: ByTime,
-    /// The same by client: (queue id, offset).
+    /// The (queue ID, offset) of owned and abandoned deliveries, by client ID.
     pub(super) by_owner: BTreeMap<Arc<str>, BTreeSet<(u32, u64)>>,
-    /// What was held back and may be handed out now.
+    /// Deferred messages that can now be delivered.
     pub(crate) ready: Ready,
-    /// What went to a receive with an attempt id, by the hash of that: (queue id, offset).
+    /// The (queue ID, offset) of messages delivered to a receive request with an attempt ID, by the
+    /// hash of that ID.
     pub(crate) attempts: BTreeMap<u64, BTreeSet<(u32, u64)>>,
-    /// With which filters members receive, in the order in which they came.
+    /// The filters that members of the group use, in order of registration.
     pub(crate) subscriptions: Vec<wire::Subscription>,
-    /// Log index of their last change in this process.
+    /// The log index of the last change to `subscriptions` that this process has applied.
     pub(crate) subscriptions_at: u64,
-    /// Which client has a queue for itself, by queue id.
+    /// The exclusive queue locks held by clients, by queue ID.
     pub(crate) locks: BTreeMap<u32, wire::LockRecord>,
-    /// Log index of the last reset of a cursor: what was chosen before is stale. The tables do not have it: when they are
-    /// read, it is their own log index, which no reset before them exceeds.
+    /// The log index of the last cursor reset. Messages that the leader selected before it are
+    /// stale. The value is not persisted: loading sets it to the store's applied index, which no
+    /// earlier reset can exceed.
     pub(crate) reset_at: u64,
     /// Messages that retention deleted before the group had consumed them.
     expired: Expired,
 }
 
-/// Messages that were deleted in one term. Only one term counts, since a restarted process applies entries of earlier terms
-/// again.
+/// Counts the unconsumed messages that retention deleted in one Raft term. Only a single term is
+/// counted, because a restarted process reapplies entries of earlier terms.
 #[derive(Clone, Copy, Debug, Default)]
 struct Expired {
     term: u64,
@@ -74,7 +88,8 @@ struct Expired {
     last_ms: u64,
 }
 
-/// Messages in the order in which they became ready in this process, by (queue id, offset).
+/// A set of (queue ID, offset) positions, ordered both by position and by the order in which they
+/// became ready in this process.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Ready {
     turns: BTreeMap<(u32, u64), u64>,
@@ -83,7 +98,7 @@ pub(crate) struct Ready {
 }
 
 impl Ready {
-    /// One that is ready already keeps its turn.
+    /// Adds a position. A position that is already present keeps its sequence number.
     fn insert(&mut self, position: (u32, u64)) {
         if let Entry::Vacant(turn) = self.turns.entry(position) {
             self.last_turn += 1;
@@ -98,70 +113,72 @@ impl Ready {
         }
     }
 
-    /// By queue and offset.
+    /// Iterates over the positions, ordered by queue ID and offset.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, u64)> + '_ {
         self.turns.keys().copied()
     }
 
-    /// By turn, from this one on.
+    /// Iterates over the positions in the order in which they became ready, starting at the given
+    /// sequence number.
     pub(crate) fn since(&self, turn: u64) -> impl Iterator<Item = (u64, (u32, u64))> + '_ {
         self.by_turn.range(turn..).map(|(turn, position)| (*turn, *position))
     }
 }
 
-/// How far one group is in one queue.
+/// The cursor and the unconsumed messages of one consumer group in one queue.
 #[derive(Clone, Debug, Default)]
 pub struct Progress {
-    /// Next offset that was neither handed out nor held back.
+    /// The first offset that has been neither delivered nor deferred.
     pub(crate) next_offset: u64,
-    /// Handed out and not acknowledged, or held back, by offset. Of the held-back messages of a message group only the
-    /// first one.
+    /// The in-flight and deferred messages, by offset. Includes only the first deferred message of
+    /// each message group.
     pub(crate) inflight: BTreeMap<u64, Delivery>,
-    /// How many of them are held back.
+    /// The number of deferred messages in `inflight`.
     pub(crate) held_back_count: usize,
-    /// When the time of each of the others ends: (milliseconds since 1970, offset), by the hash of the filter with which
-    /// it was received.
+    /// The end of the invisible time of each in-flight message, as (Unix time in milliseconds,
+    /// offset), by the hash of the filter with which it was received.
     pub(crate) out_until: BTreeMap<u64, BTreeSet<(u64, u64)>>,
-    /// How many of them were handed out more than once.
+    /// The number of in-flight messages that were delivered more than once.
     pub(crate) retried_count: usize,
-    /// Offsets of the above by the hash of their message group; only in FIFO groups.
+    /// The offsets in `inflight`, by message group hash. Only FIFO consumer groups populate it.
     pub(crate) message_groups: BTreeMap<u64, BTreeSet<u64>>,
-    /// How many messages are held behind the first held-back one of their message group. Which ones is only in the
-    /// tables.
+    /// The number of messages that are blocked behind the first deferred message of their message
+    /// group. Their offsets are only in the state store.
     pub(crate) behind_count: u64,
 }
 
 impl Progress {
-    /// Every offset below this one is consumed.
+    /// Returns the commit offset: every offset below it is consumed.
     pub(crate) fn commit_offset(&self) -> u64 {
         self.inflight.keys().next().copied().unwrap_or(self.next_offset)
     }
 
-    /// How many messages the cursor has passed that are not consumed.
+    /// Returns the number of messages that the cursor has passed but that are not consumed.
     pub(crate) fn unconsumed_count(&self) -> u64 {
         self.inflight.len() as u64 + self.behind_count
     }
 
-    /// Whether a message of this message group is held back.
+    /// Returns whether the message group has a deferred message.
     pub(crate) fn holds_back(&self, message_group_hash: u64) -> bool {
-        // What was handed out comes before what is held back.
+        // Within a message group, in-flight messages precede deferred ones.
         let last = self.message_groups.get(&message_group_hash).and_then(BTreeSet::last);
         last.and_then(|last| self.inflight.get(last)).is_some_and(Delivery::is_held_back)
     }
 
-    /// Whether a consumer has a message at this time.
+    /// Returns whether any message is still invisible at `time_ms`.
     pub(crate) fn is_out(&self, time_ms: u64) -> bool {
         let mut last = self.out_until.values().filter_map(BTreeSet::last);
         last.any(|(until_ms, _)| *until_ms > time_ms)
     }
 
-    /// The first message before `offset` that is held, see [`Delivery::is_held`].
+    /// Returns the first offset below `offset` that is protected from retention; see
+    /// [`Delivery::is_held`].
     pub(crate) fn first_held(&self, offset: u64, since_ms: u64) -> Option<u64> {
         let mut before = self.inflight.range(..offset);
         before.find(|(_, delivery)| delivery.is_held(since_ms)).map(|(offset, _)| *offset)
     }
 
-    /// Offsets before `offset` that are not consumed, of its message group.
+    /// Iterates over the unconsumed offsets of a message group that precede `offset`.
     pub(crate) fn before_in_message_group(
         &self,
         message_group_hash: u64,
@@ -172,7 +189,7 @@ impl Progress {
         message_group.into_iter().flat_map(move |offsets| offsets.range(..offset).copied())
     }
 
-    /// Offsets after `offset` that are out or held back, of its message group.
+    /// Iterates over the in-flight and deferred offsets of a message group that follow `offset`.
     fn after_in_message_group(
         &self,
         message_group_hash: u64,
@@ -183,7 +200,7 @@ impl Progress {
         message_group.into_iter().flat_map(move |offsets| offsets.range(offset + 1..).copied())
     }
 
-    /// Adds a delivery, also to its message group. None may be in flight at this offset.
+    /// Adds a delivery and indexes it. There must be no delivery at `offset` yet.
     fn put(&mut self, offset: u64, delivery: Delivery) {
         self.held_back_count += usize::from(delivery.is_held_back());
         self.retried_count += usize::from(delivery.attempt() > 1);
@@ -197,7 +214,7 @@ impl Progress {
         self.inflight.insert(offset, delivery);
     }
 
-    /// Removes the delivery, also from its message group.
+    /// Removes the delivery at `offset` and its index entries.
     fn take(&mut self, offset: u64) -> Option<Delivery> {
         let delivery = self.inflight.remove(&offset)?;
         self.held_back_count -= usize::from(delivery.is_held_back());
@@ -217,12 +234,12 @@ impl Progress {
 }
 
 impl Consumption {
-    /// How many messages retention deleted in this term before the group had consumed them.
+    /// Returns the number of unconsumed messages that retention deleted in the given Raft term.
     pub(crate) fn expired_count(&self, term: u64) -> u64 {
         if self.expired.term == term { self.expired.count } else { 0 }
     }
 
-    /// When the last of them were deleted.
+    /// Returns the time at which retention last deleted unconsumed messages.
     pub(crate) fn expired_ms(&self) -> u64 {
         self.expired.last_ms
     }
@@ -235,13 +252,13 @@ impl Consumption {
         }
     }
 
-    /// The progress in a queue, made if missing.
+    /// Returns the cursor of a queue, creating it at offset 0 if absent.
     pub(crate) fn queue(&mut self, queue_id: u32) -> &mut Progress {
         let queues = if is_lite(queue_id) { &mut self.lite.progress } else { &mut self.queues };
         queues.entry(queue_id).or_default()
     }
 
-    /// The progress in a queue.
+    /// Returns the cursor of a queue, or `None` if the group has not started to consume it.
     pub(crate) fn progress(&self, queue_id: u32) -> Option<&Progress> {
         match is_lite(queue_id) {
             true => self.lite.progress.get(&queue_id),
@@ -249,7 +266,6 @@ impl Consumption {
         }
     }
 
-    /// The progress in a queue, if there is one.
     pub(crate) fn progress_mut(&mut self, queue_id: u32) -> Option<&mut Progress> {
         match is_lite(queue_id) {
             true => self.lite.progress.get_mut(&queue_id),
@@ -257,25 +273,27 @@ impl Consumption {
         }
     }
 
-    /// The progress in each queue from `queue_id` on, in this order.
+    /// Iterates over the cursors, including lite topic cursors, in queue ID order, starting at
+    /// `queue_id`.
     pub(crate) fn each_from(&self, queue_id: u32) -> impl Iterator<Item = (u32, &Progress)> {
         let all = self.queues.range(queue_id..).chain(self.lite.progress.range(queue_id..));
         all.map(|(queue_id, progress)| (*queue_id, progress))
     }
 
-    /// Whether consumers have messages at this time that they received with the filter with this hash.
+    /// Returns whether any message received with the given filter is still invisible at `time_ms`.
     pub(crate) fn is_out_with(&self, filter_hash: u64, time_ms: u64) -> bool {
         let last = |it: &Progress| Some(it.out_until.get(&filter_hash)?.last()?.0);
         self.queues.values().filter_map(last).any(|until_ms| until_ms > time_ms)
     }
 
-    /// What became of a message that the cursor has passed; `None` if it is consumed.
+    /// Returns the delivery of a message that the cursor has passed, or `None` if the message is
+    /// consumed or blocked.
     pub(crate) fn delivery(&self, queue_id: u32, offset: u64) -> Option<&Delivery> {
         self.progress(queue_id)?.inflight.get(&offset)
     }
 
-    /// Deliveries that are kept for a client: (queue id, offset). After a reset the index may have very many stale
-    /// entries: this skips from one offset in flight to the next.
+    /// Iterates over the (queue ID, offset) of a client's deliveries. After a reset the index may
+    /// contain very many stale entries, so this seeks from one existing delivery to the next.
     pub(crate) fn owned_by(&self, client_id: &str) -> impl Iterator<Item = (u32, u64)> + '_ {
         let positions = self.by_owner.get(client_id);
         let mut from: (u32, u64) = (0, 0);
@@ -283,7 +301,7 @@ impl Consumption {
             while let Some(position) = positions?.range(from..).next().copied() {
                 let inflight = self.progress(position.0).map(|progress| &progress.inflight);
                 let next = inflight.and_then(|inflight| inflight.range(position.1..).next());
-                // If no such delivery exists, continue in the next queue.
+                // If the queue has no further delivery, continue in the next queue.
                 from = (position.0, next.map_or(u64::MAX, |(offset, _)| *offset));
                 if from == position {
                     from.1 += 1;
@@ -294,7 +312,7 @@ impl Consumption {
         })
     }
 
-    /// Whether it has no cursors, filters, locks or lite topics.
+    /// Returns whether there are no cursors, subscriptions, locks or lite topic state.
     pub(super) fn is_empty(&self) -> bool {
         self.queues.is_empty()
             && self.lite.is_empty()
@@ -302,12 +320,13 @@ impl Consumption {
             && self.locks.is_empty()
     }
 
-    /// Whether a client has deliveries that are kept for it, or subscribes to lite topics.
+    /// Returns whether the client has deliveries in `by_owner` or subscribes to lite topics.
     fn knows(&self, client_id: &str) -> bool {
         self.by_owner.contains_key(client_id) || self.lite.of_client(client_id).is_some()
     }
 
-    /// All such clients, some of them twice.
+    /// Iterates over the clients that have deliveries or lite subscriptions. A client may appear
+    /// twice.
     fn clients(&self) -> impl Iterator<Item = &Arc<str>> {
         self.by_owner.keys().chain(self.lite.members().map(|(client_id, _)| client_id))
     }
@@ -330,8 +349,9 @@ impl Consumption {
         }
     }
 
-    /// Deliveries that are not kept for a client, limited to these attempt numbers and this range of [`ByTime`], in its
-    /// order. Those that reached the maximum number of attempts of the group are to go to the dead letters.
+    /// Iterates, in deadline order, over the unowned deliveries whose attempt number is in
+    /// `attempts` and whose [`ByTime`] key is in `range`. Deliveries that have reached the group's
+    /// attempt limit are candidates for dead-lettering.
     pub(crate) fn free(
         &self,
         attempts: impl RangeBounds<u32>,
@@ -346,24 +366,26 @@ impl Consumption {
         })
     }
 
-    /// The indexes by time that together have everything that was handed out.
+    /// Iterates over the deadline indexes, which together cover all in-flight messages.
     pub(super) fn by_time(&self) -> impl Iterator<Item = &ByTime> {
         self.free.values().chain([&self.owned])
     }
 
-    /// When something is to be done next: about a delivery that is kept for a client, and about any other.
+    /// Returns the time at which the next owned delivery needs renewal and the time at which the
+    /// next unowned delivery expires.
     fn next_work_ms(&self) -> [Option<u64>; 2] {
         let first = |positions: &ByTime| positions.first().map(|(time_ms, ..)| *time_ms);
         let renewal_ms = first(&self.owned).map(|time_ms| time_ms.saturating_sub(RENEW_BEFORE_MS));
         [renewal_ms, self.free.values().filter_map(first).min()]
     }
 
-    /// Whether somebody may come for what lies in a queue: what nobody subscribes to is never due.
+    /// Returns whether the queue can have consumers. Deliveries in a lite topic without subscribers
+    /// never become due.
     fn is_consumed(&self, queue_id: u32) -> bool {
         !is_lite(queue_id) || self.lite.subscribers(queue_id).next().is_some()
     }
 
-    /// A client subscribes to a lite topic.
+    /// Subscribes a client to a lite topic and schedules the deadlines of the topic's deliveries.
     fn subscribe_lite(&mut self, client_id: &str, queue_id: u32) {
         self.lite.subscribe(client_id, queue_id);
         for (offset, record) in self.out_of(queue_id) {
@@ -371,7 +393,8 @@ impl Consumption {
         }
     }
 
-    /// A client no longer subscribes to a lite topic.
+    /// Unsubscribes a client from a lite topic. If no subscriber remains, unschedules the deadlines
+    /// of the topic's deliveries.
     fn unsubscribe_lite(&mut self, client_id: &str, queue_id: u32) {
         self.lite.unsubscribe(client_id, queue_id);
         if self.is_consumed(queue_id) {
@@ -382,14 +405,14 @@ impl Consumption {
         }
     }
 
-    /// What was handed out of a lite topic: few messages.
+    /// Returns a copy of the in-flight messages of a lite topic, which are few.
     fn out_of(&self, queue_id: u32) -> Vec<(u64, Out)> {
         let progress = self.lite.progress.get(&queue_id);
         let deliveries = progress.into_iter().flat_map(|it| &it.inflight);
         deliveries.filter_map(|(offset, it)| Some((*offset, it.out()?.clone()))).collect()
     }
 
-    /// Puts the delivery in place of the one there was.
+    /// Inserts a delivery, replacing any existing delivery at that offset.
     fn insert(&mut self, queue_id: u32, offset: u64, delivery: Delivery) {
         if let Some(before) = self.queue(queue_id).take(offset) {
             self.unlink(queue_id, offset, &before);
@@ -415,12 +438,13 @@ impl Consumption {
             self.ready.insert((queue_id, offset));
         }
         if let Some(after) = after {
-            // It was the first one until now, perhaps.
+            // The successor may have been the first message of its message group until now.
             self.ready.remove(&(queue_id, after));
         }
     }
 
-    /// Removes the delivery; the next one of its message group may be ready then. Returns that one.
+    /// Removes a delivery. Returns it with the offset of the next message in its message group, if
+    /// that message has become ready.
     fn remove(&mut self, queue_id: u32, offset: u64) -> Option<(Delivery, Option<u64>)> {
         let progress = self.progress_mut(queue_id)?;
         let delivery = progress.take(offset)?;
@@ -435,7 +459,7 @@ impl Consumption {
         Some((delivery, next))
     }
 
-    /// Takes the delivery out of everything that finds it by something else than its offset.
+    /// Removes a delivery from the secondary indexes.
     fn unlink(&mut self, queue_id: u32, offset: u64, delivery: &Delivery) {
         let Some(record) = delivery.out() else {
             self.ready.remove(&(queue_id, offset));
@@ -463,30 +487,34 @@ where
     }
 }
 
-/// How far each group is in each topic, found by whatever an operation knows of it, so that none looks at all.
+/// The consumer states of all (consumer group, topic) pairs, indexed by topic, group, deadline and
+/// client so that no operation needs a full scan.
 ///
-/// Group and topic ids are in this order everywhere, as `ids`.
+/// A tuple named `ids` is always (group ID, topic ID).
 #[derive(Debug, Default)]
 pub(crate) struct Consumptions {
-    /// By topic id and group id.
+    /// The primary map, keyed by (topic ID, group ID).
     by_topic: BTreeMap<(u32, u32), Consumption>,
     by_group: BTreeSet<(u32, u32)>,
-    /// By when something is to be done about deliveries, milliseconds since 1970. What nobody comes for does not hide what
-    /// a client works on: each has a time of its own.
+    /// The pairs ordered by their next deadline, as Unix time in milliseconds. A pair has separate
+    /// entries for renewal and for expiry, so that an expired message that no consumer receives
+    /// cannot mask a pending renewal.
     by_work: BTreeSet<(u64, (u32, u32))>,
-    /// By clients for which deliveries are kept, or that subscribe to lite topics.
+    /// The pairs in which each client has auto-renewed deliveries or lite subscriptions.
     by_client: BTreeMap<Arc<str>, BTreeSet<(u32, u32)>>,
-    /// What was in flight until a reset, by ids and queue id. The indexes of the consumption still have entries for it.
-    /// Nothing at an offset that is in flight again.
+    /// Cursors replaced by a reset, by `ids` and queue ID. The secondary indexes still reference
+    /// their deliveries. They contain no offset that has a new delivery.
     forgotten: BTreeMap<((u32, u32), u32), Vec<Progress>>,
-    /// Ids of deleted topics and groups whose consumptions wait for [`Self::take_deleted`]. Nothing else finds those.
+    /// The IDs of deleted topics and groups whose consumer states await [`Self::take_deleted`].
+    /// Other methods skip these states.
     deleted_topics: BTreeSet<u32>,
     deleted_groups: BTreeSet<u32>,
-    /// Ids of deleted topics that can still be restored. Their consumptions stay, and nothing finds them either.
+    /// The IDs of deleted topics that can still be restored. Their consumer states are retained,
+    /// but lookups skip them.
     hidden_topics: BTreeSet<u32>,
-    /// What `by_client` still has of those that were taken.
+    /// Entries of `by_client` that refer to consumer states removed by `take_deleted`.
     stale_clients: Vec<(Arc<str>, (u32, u32))>,
-    /// Number of subscriptions to lite topics, of all clients in all groups.
+    /// The total number of lite topic subscriptions, across all clients and groups.
     pub(crate) lite_subscription_count: usize,
 }
 
@@ -498,7 +526,8 @@ impl Consumptions {
         self.by_topic.get(&(*topic_id, *group_id))
     }
 
-    /// For cursors and subscriptions: deliveries change with [`Self::insert_delivery`] and [`Self::remove_delivery`].
+    /// Returns a consumer state for updating cursors and subscriptions. Use
+    /// [`Self::insert_delivery`] and [`Self::remove_delivery`] to change deliveries.
     pub(crate) fn get_mut(
         &mut self,
         (group_id, topic_id): &(u32, u32),
@@ -509,7 +538,7 @@ impl Consumptions {
         self.by_topic.get_mut(&(*topic_id, *group_id))
     }
 
-    /// See [`Self::get_mut`]; made if missing. The group and the topic must exist.
+    /// Like [`Self::get_mut`], but creates the state if absent. The group and the topic must exist.
     pub(crate) fn get_or_insert(&mut self, ids: (u32, u32)) -> &mut Consumption {
         self.by_topic.entry((ids.1, ids.0)).or_insert_with(|| {
             self.by_group.insert(ids);
@@ -517,14 +546,14 @@ impl Consumptions {
         })
     }
 
-    /// Each with its ids, by topic.
+    /// Iterates over all consumer states with their IDs, ordered by topic.
     pub(crate) fn iter(&self) -> impl Iterator<Item = ((u32, u32), &Consumption)> {
         let all = self.by_topic.iter();
         let all = all.map(|((topic_id, group_id), it)| ((*group_id, *topic_id), it));
         all.filter(move |(ids, _)| !self.is_deleted(*ids))
     }
 
-    /// Those of one topic.
+    /// Iterates over the consumer states of one topic.
     pub(crate) fn of_topic(
         &self,
         topic_id: u32,
@@ -535,30 +564,33 @@ impl Consumptions {
         all.take_while(move |_| exists).filter(move |(ids, _)| !self.is_deleted(*ids))
     }
 
-    /// Ids of those of one topic.
+    /// Iterates over the (group ID, topic ID) pairs of one topic.
     pub(crate) fn ids_of_topic(&self, topic_id: u32) -> impl Iterator<Item = (u32, u32)> + '_ {
         self.of_topic(topic_id).map(|(ids, _)| ids)
     }
 
-    /// Ids of those of one group.
+    /// Iterates over the (group ID, topic ID) pairs of one consumer group.
     pub(crate) fn ids_of_group(&self, group_id: u32) -> impl Iterator<Item = (u32, u32)> + '_ {
         let all = self.by_group.range((group_id, 0)..=(group_id, u32::MAX)).copied();
         let exists = !self.deleted_groups.contains(&group_id);
         all.take_while(move |_| exists).filter(move |ids| !self.is_deleted(*ids))
     }
 
-    /// Ids of those in which deliveries are kept for a client, or it subscribes to lite topics. Some may be deleted.
+    /// Iterates over the pairs in which a client has auto-renewed deliveries or lite subscriptions.
+    /// May include deleted pairs.
     pub(crate) fn ids_of_client(&self, client_id: &str) -> impl Iterator<Item = (u32, u32)> + '_ {
         self.by_client.get(client_id).into_iter().flatten().copied()
     }
 
-    /// Messages that a group keeps for a client: too many for a moment after a reset.
+    /// Returns the number of auto-renewed deliveries that a client has in a group. Overcounts
+    /// briefly after a reset.
     pub(crate) fn kept_count(&self, group_id: u32, client_id: &str) -> usize {
         let topics = self.ids_of_client(client_id).filter(|ids| ids.0 == group_id);
         topics.filter_map(|ids| Some(self.get(&ids)?.by_owner.get(client_id)?.len())).sum()
     }
 
-    /// The same in all groups, with the lite topics to which the client subscribes.
+    /// Returns the number of auto-renewed deliveries and lite subscriptions that a client has
+    /// across all groups.
     pub(crate) fn held_count(&self, client_id: &str) -> usize {
         let held = self.ids_of_client(client_id).filter_map(|ids| {
             let consumption = self.get(&ids)?;
@@ -568,13 +600,15 @@ impl Consumptions {
         held.sum()
     }
 
-    /// Ids of those with something to do about deliveries since a time within this range, some of them twice.
+    /// Iterates over the pairs whose next renewal or expiry deadline is in `times`. A pair may
+    /// appear twice.
     pub(crate) fn ids_with_work(&self, times: Range<u64>) -> impl Iterator<Item = (u32, u32)> + '_ {
         let all = self.by_work.range((times.start, (0, 0))..(times.end, (0, 0)));
         all.map(|(_, ids)| *ids).filter(move |ids| !self.is_deleted(*ids))
     }
 
-    /// Clients after `last` that subscribe to lite topics or have deliveries that are kept for them.
+    /// Iterates over the clients that have auto-renewed deliveries or lite subscriptions, in ID
+    /// order, starting after `last`.
     pub(crate) fn clients_after<'a>(
         &'a self,
         last: &str,
@@ -582,7 +616,7 @@ impl Consumptions {
         self.by_client.range::<str, _>((Bound::Excluded(last), Bound::Unbounded))
     }
 
-    /// Returns it, since it may take long to free.
+    /// Removes a consumer state and returns it, because it may be expensive to drop.
     pub(crate) fn remove(&mut self, ids: (u32, u32)) -> Option<Consumption> {
         let consumption = self.take(ids)?;
         for client_id in consumption.clients() {
@@ -591,7 +625,7 @@ impl Consumptions {
         Some(consumption)
     }
 
-    /// Removes it from everything but `by_client`.
+    /// Removes a consumer state from all indexes except `by_client`.
     fn take(&mut self, ids: (u32, u32)) -> Option<Consumption> {
         let consumption = self.by_topic.remove(&(ids.1, ids.0))?;
         self.by_group.remove(&ids);
@@ -602,13 +636,15 @@ impl Consumptions {
         Some(consumption)
     }
 
-    /// Deletes those of a topic, in constant time. Its id is never used again.
+    /// Marks the consumer states of a topic as deleted, in constant time. The topic ID is never
+    /// reused.
     pub(super) fn delete_of_topic(&mut self, topic_id: u32) {
         self.hidden_topics.remove(&topic_id);
         self.deleted_topics.insert(topic_id);
     }
 
-    /// Hides those of a topic until [`Self::show_of_topic`] or [`Self::delete_of_topic`].
+    /// Hides the consumer states of a topic until [`Self::show_of_topic`] or
+    /// [`Self::delete_of_topic`] is called.
     pub(super) fn hide_of_topic(&mut self, topic_id: u32) {
         self.hidden_topics.insert(topic_id);
     }
@@ -622,7 +658,8 @@ impl Consumptions {
         self.deleted_topics.contains(&topic_id) || self.hidden_topics.contains(&topic_id)
     }
 
-    /// The same for a group.
+    /// Marks the consumer states of a group as deleted, in constant time. The group ID is never
+    /// reused.
     pub(super) fn delete_of_group(&mut self, group_id: u32) {
         self.deleted_groups.insert(group_id);
     }
@@ -631,7 +668,8 @@ impl Consumptions {
         self.is_topic_deleted(topic_id) || self.deleted_groups.contains(&group_id)
     }
 
-    /// Removes one that was deleted, and returns it with its ids. [`Self::sweep`] forgets its clients later.
+    /// Removes one deleted consumer state and returns it with its IDs. [`Self::sweep`] later
+    /// removes its entries from the client index.
     pub(super) fn take_deleted(&mut self) -> Option<((u32, u32), Consumption)> {
         let ids = self.next_deleted()?;
         let consumption = self.take(ids)?;
@@ -639,7 +677,8 @@ impl Consumptions {
         Some((ids, consumption))
     }
 
-    /// Also forgets deleted topics and groups of which nothing is left.
+    /// Returns the IDs of the next deleted consumer state. Also drops the deletion marks of topics
+    /// and groups that have no state left.
     fn next_deleted(&mut self) -> Option<(u32, u32)> {
         while let Some(topic_id) = self.deleted_topics.first().copied() {
             let first = self.by_topic.range((topic_id, 0)..=(topic_id, u32::MAX)).next();
@@ -657,8 +696,8 @@ impl Consumptions {
         None
     }
 
-    /// Moves a cursor, and forgets what is in flight in the queue. Takes constant time: [`Self::sweep`] frees the
-    /// memory later.
+    /// Moves a cursor and discards the queue's deliveries in constant time. [`Self::sweep`] frees
+    /// their memory later.
     pub(crate) fn reset(&mut self, ids: (u32, u32), queue_id: u32, next_offset: u64) {
         let Some(consumption) = self.get_mut(&ids) else { return };
         let progress = Progress { next_offset, ..Progress::default() };
@@ -668,7 +707,7 @@ impl Consumptions {
         }
     }
 
-    /// Whether something is left to sweep, or for [`Self::take_deleted`].
+    /// Returns whether `sweep` or [`Self::take_deleted`] has work left.
     pub(crate) fn has_forgotten(&self) -> bool {
         !(self.forgotten.is_empty()
             && self.deleted_topics.is_empty()
@@ -676,7 +715,8 @@ impl Consumptions {
             && self.stale_clients.is_empty())
     }
 
-    /// Frees up to `count` deliveries that were forgotten, and as many clients of deleted consumptions.
+    /// Frees up to `count` deliveries that a reset discarded, and up to `count` client index
+    /// entries of deleted consumer states.
     pub(crate) fn sweep(&mut self, count: usize) {
         let kept = self.stale_clients.len().saturating_sub(count);
         for (client_id, ids) in self.stale_clients.drain(kept..) {
@@ -693,7 +733,7 @@ impl Consumptions {
         }
     }
 
-    /// Frees the forgotten delivery at this offset, if there is one.
+    /// Frees the discarded delivery at this offset, if there is one.
     fn sweep_place(&mut self, ids: (u32, u32), queue_id: u32, offset: u64) {
         let Some(parts) = self.forgotten.get_mut(&(ids, queue_id)) else { return };
         let Some(delivery) = parts.iter_mut().find_map(|it| it.take(offset)) else { return };
@@ -701,9 +741,12 @@ impl Consumptions {
         self.change(ids, (queue_id, offset), owner, |it| it.unlink(queue_id, offset, &delivery));
     }
 
-    /// Limits a trim of a queue that is to reach `offset`. Returns the offset that it may reach at once, and how many
-    /// deliveries it removes: at most `count`, or one of each group. Where more than [`BEHIND_TRIMMED_MAX`] messages
-    /// are held behind others, it goes at most that many offsets beyond the first delivery.
+    /// Bounds the work of trimming a queue up to `offset`. Returns the offset that one trim may
+    /// reach and the number of deliveries that it removes.
+    ///
+    /// The trim removes at most `count` deliveries, or one per consumer group if that is more. If a
+    /// group has more than [`BEHIND_TRIMMED_MAX`] blocked messages, the trim advances at most that
+    /// many offsets past the group's first delivery.
     pub(crate) fn reach(
         &self,
         topic_id: u32,
@@ -728,7 +771,7 @@ impl Consumptions {
         (reach, lost(reach))
     }
 
-    /// Puts a delivery in place of the one there was.
+    /// Inserts a delivery, replacing any existing delivery at that offset.
     pub(crate) fn insert_delivery(
         &mut self,
         ids: (u32, u32),
@@ -761,7 +804,8 @@ impl Consumptions {
         self.change(ids, (queue_id, 0), client, |it| it.unsubscribe_lite(client_id, queue_id));
     }
 
-    /// Makes a change that concerns a delivery and a client, and keeps the indexes right.
+    /// Runs a mutation on a consumer state, then updates the deadline index, the client index and
+    /// the lite subscription count.
     fn change<T>(
         &mut self,
         ids: (u32, u32),
@@ -835,7 +879,7 @@ mod tests {
         let (_, next) = consumption.remove(0, 1).unwrap();
         assert_eq!(next, Some(2));
         assert_eq!(Vec::from_iter(consumption.ready.iter()), [(0, 2), (0, 4)]);
-        // Handed out: neither it nor the one after it.
+        // Once offset 2 is in flight, neither it nor its successor is ready.
         consumption.insert(0, 2, delivery(1, 7));
         assert_eq!(Vec::from_iter(consumption.ready.iter()), [(0, 4)]);
         assert_eq!(consumption.by_time().flatten().count(), 1);

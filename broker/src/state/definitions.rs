@@ -1,12 +1,21 @@
-//! When each topic, consumer group and user was created, changed and deleted, so that the broker groups of a cluster find
-//! out what they lack, and agree.
+//! Versions of the metadata (topics, consumer groups and users) that all broker groups of a cluster
+//! share.
 //!
-//! Invariants: groups with the same times have the same hash; what was deleted does not come back from a group that has not
-//! heard of it, as long as it is among the last [`DELETED_MAX`]; a deletion names an id, and deletes nothing else of that name.
+//! Each name has creation, modification and deletion timestamps. Broker groups compare them to
+//! detect missing changes and converge.
 //!
-//! Two groups that create the same name at the same time draw different ids. Both keep the smaller one when they compare.
+//! Invariants:
 //!
-//! Not here: what they do to a command (`apply::definitions`), telling other groups (`background::definitions`).
+//! - Broker groups with the same versions have the same hash.
+//! - A broker group that missed a deletion cannot resurrect the object, as long as the deletion is
+//!   among the last [`DELETED_MAX`].
+//! - A deletion targets a unique ID and leaves other objects with the same name intact.
+//!
+//! Two broker groups that concurrently create the same name choose different random IDs. Both adopt
+//! the smaller ID when they synchronize.
+//!
+//! The `apply` module resolves conflicting commands, and a background task sends changes to other
+//! broker groups.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -22,12 +31,13 @@ use super::State;
 use super::Topic;
 use super::keys::table;
 
-/// Deletions that are remembered: about 1 MB.
+/// The maximum number of deleted names to retain, about 1 MB in total.
 const DELETED_MAX: usize = 10_000;
-/// Deletions that are remembered under one name.
+/// The maximum number of deletions to retain for one name.
 const DELETIONS_MAX: usize = 16;
 
-/// Of what has default settings, because a client asked for it: every other setting is newer.
+/// The version of an object that was auto-created with default settings for a client. Any explicit
+/// configuration is newer and overrides it.
 pub(crate) const DEFAULTS: wire::Times = wire::Times {
     created_ms: 0,
     changed_ms: 1,
@@ -37,20 +47,20 @@ pub(crate) const DEFAULTS: wire::Times = wire::Times {
     overrides: false,
 };
 
-/// A kind and a name.
+/// Identifies a topic, consumer group or user by kind and name.
 pub(crate) type Key = (Kind, String);
 
-/// Of all that this group shares with the others of its cluster.
+/// The versions of all metadata that this broker group shares with the rest of its cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Definitions {
     times: BTreeMap<Key, wire::Times>,
-    /// Those that are deleted, by that time.
+    /// The deleted names, ordered by deletion time.
     deleted: BTreeSet<(u64, Key)>,
     version: wire::DefinitionsVersion,
 }
 
 impl Definitions {
-    /// Of what never existed, all times are 0.
+    /// Returns the version of a name. All timestamps are 0 if the name never existed.
     pub(crate) fn times(&self, kind: Kind, name: &str) -> wire::Times {
         self.times.get(&(kind, name.to_owned())).cloned().unwrap_or_default()
     }
@@ -59,16 +69,18 @@ impl Definitions {
         self.version
     }
 
-    /// Those behind `last`, by kind and name.
+    /// Iterates over the entries that follow `last`, ordered by kind and name.
     pub(crate) fn after(&self, last: &Key) -> impl Iterator<Item = (&Key, &wire::Times)> {
         self.times.range::<Key, _>((Bound::Excluded(last), Bound::Unbounded))
     }
 
-    /// Replaces the times of one. Returns the deletion that is forgotten to make room.
+    /// Replaces the version of `key`. Returns the key of the oldest tombstone if it had to be
+    /// evicted.
     pub(super) fn put(&mut self, key: Key, times: wire::Times) -> Option<Key> {
         self.forget(&key);
         self.version.hash ^= hash(&key, &times);
-        // Not the time of its creation, which no other group takes over: one that is ahead for good never looks for changes.
+        // Ignore the creation time, which is not propagated. It would keep this broker group
+        // permanently ahead, so that it would never fetch changes from the others.
         let changed_ms = times.changed_ms.max(times.deleted_ms);
         self.version.newest_ms = self.version.newest_ms.max(changed_ms);
         if times.created_ms == 0 {
@@ -91,17 +103,18 @@ impl Definitions {
     }
 }
 
-/// When something last happened to it.
+/// Returns the time of the most recent creation, modification or deletion.
 pub(crate) fn newest_ms(times: &wire::Times) -> u64 {
     times.created_ms.max(times.changed_ms).max(times.deleted_ms)
 }
 
-/// Whether the one with this id was deleted at `since_ms` or later.
+/// Returns whether the object with this unique ID was deleted at or after `since_ms`.
 pub(crate) fn is_deleted(times: &wire::Times, id: u64, since_ms: u64) -> bool {
     times.deletions.iter().any(|it| it.id == id && it.deleted_ms >= since_ms)
 }
 
-/// Adds a deletion to the times of a name. The result does not depend on the order in which deletions arrive.
+/// Adds a deletion to the version of a name. The result does not depend on the order in which
+/// deletions arrive.
 pub(super) fn with_deletion(mut times: wire::Times, id: u64, deleted_ms: u64) -> wire::Times {
     if !is_deleted(&times, id, deleted_ms) {
         times.deletions.retain(|it| it.id != id);
@@ -115,7 +128,7 @@ pub(super) fn with_deletion(mut times: wire::Times, id: u64, deleted_ms: u64) ->
     times
 }
 
-/// When it was created is for each group to know.
+/// Hashes a version. The creation time is excluded, because it is local to each broker group.
 fn hash((kind, name): &Key, times: &wire::Times) -> u64 {
     let deletions = times.deletions.iter().flat_map(|it| [it.id, it.deleted_ms]);
     let numbers = [*kind as u64, times.id, times.changed_ms].into_iter().chain(deletions);
@@ -125,7 +138,7 @@ fn hash((kind, name): &Key, times: &wire::Times) -> u64 {
 }
 
 impl State {
-    /// Whether there is such a topic, consumer group or user.
+    /// Returns whether a topic, consumer group or user with this name exists.
     pub(crate) fn has(&self, kind: Kind, name: &str) -> bool {
         match kind {
             Kind::User => self.rules.user(name).is_some(),
@@ -134,14 +147,14 @@ impl State {
         }
     }
 
-    /// Whether every broker group of the cluster is to have it. A topic that the broker creates for itself, such as that of
-    /// dead letters, and one whose messages have an order belong to one group.
+    /// Returns whether the object is replicated to all broker groups of the cluster. Internal
+    /// topics, such as dead-letter topics, and ordered topics belong to a single broker group.
     pub(crate) fn is_shared(&self, kind: Kind, name: &str) -> bool {
         let is_ordered = || self.topic(name).is_some_and(Topic::is_ordered);
         kind != Kind::Topic || names::new_topic(name).is_ok() && !is_ordered()
     }
 
-    /// As other broker groups are told of it.
+    /// Returns the object's metadata in the form that is sent to other broker groups.
     pub(crate) fn definition(&self, kind: Kind, name: &str) -> wire::Definition {
         let topic = self.topic(name).filter(|_| kind == Kind::Topic && self.is_shared(kind, name));
         let user = self.rules.user(name).filter(|_| kind == Kind::User);
@@ -157,7 +170,7 @@ impl State {
         }
     }
 
-    /// Names of the consumer groups that have consumed from a topic.
+    /// Returns the names of the consumer groups that have consumed from a topic.
     pub(crate) fn consumers(&self, topic_id: u32) -> Vec<String> {
         let ids = self.consumptions.ids_of_topic(topic_id);
         ids.filter_map(|(group_id, _)| Some(self.groups.get(&group_id)?.name.clone())).collect()
@@ -189,7 +202,7 @@ mod tests {
         (5..DELETED_MAX + 5).for_each(|number| assert_eq!(put(&mut last, number), None));
         assert_eq!(all.version(), last.version());
         assert_eq!(all.times(Kind::Topic, "4"), wire::Times::default());
-        // One that is older than all of them finds no room.
+        // A tombstone that is older than all others is evicted immediately.
         assert_eq!(put(&mut all, 0), Some((Kind::Topic, "0".to_owned())));
         assert_eq!(all.version(), last.version());
     }

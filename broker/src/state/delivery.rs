@@ -1,44 +1,48 @@
-//! The rules for one message that a consumer group was given: what each command makes of it.
+//! State transitions of a single message that a consumer group has not consumed yet.
 //!
-//! Pure functions of a delivery, a command and the time in the log. `state::apply` carries them out, and the
-//! history of a message (`log::history`) reads the log with the same rules.
+//! Each transition is a pure function of the delivery, the command and the log's timestamp.
+//! `state::apply` stores the results, and `log::history` replays the log with the same functions to
+//! reconstruct the history of a message.
 //!
-//! Not here: the order within a message group, and which message is due next (`state::consumption`).
+//! `state::consumption` handles the order within a message group and tracks deadlines.
 
 use std::sync::Arc;
 
 use raftmq_proto::raftmq as wire;
 
-/// How long a living owner keeps a message without looking again.
+/// The invisible time that each automatic renewal grants to a live owner.
 pub(crate) const RENEWAL_MS: u64 = 30_000;
 
-/// A message that the cursor of a group has passed and that is not consumed.
+/// An unconsumed message that the consumer group's cursor has passed.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Delivery {
-    /// It was never handed out. There may be hundreds of thousands of these in a queue.
+    /// The message has not been delivered yet. A queue may have hundreds of thousands of deferred
+    /// messages.
     HeldBack {
         /// See [`IndexEntry::message_group_hash`](super::IndexEntry::message_group_hash).
         message_group_hash: u64,
     },
-    /// It was handed out and not acknowledged.
+    /// The message has been delivered but not acknowledged.
     Out(Box<Out>),
 }
 
-/// What happens to a message that is out when its time ends.
+/// Determines what happens to an in-flight message when its invisible time ends.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) enum OutState {
-    /// It comes back, and its receipt ends.
+    /// The message becomes visible again and its receipt expires.
     #[default]
     Timed,
-    /// The same, but the consumer did not try it: the next delivery is no further attempt.
+    /// Like `Timed`, but the consumer did not process the message, so redelivery does not increase
+    /// the attempt number.
     Suspended,
-    /// The leader renews it while this client lives.
+    /// The leader renews the invisible time while this client is alive.
     Owned(Arc<str>),
-    /// This client was taken for gone, so it comes back. Until somebody receives it, its receipt is good.
+    /// This client is presumed dead, so the message becomes visible again. The receipt stays valid
+    /// until the message is redelivered.
     Abandoned(Arc<str>),
 }
 
-/// A message that was handed out. The fields are described at [`wire::InflightRecord`].
+/// A delivered but unacknowledged message. [`wire::InflightRecord`] documents the fields.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Out {
     pub(crate) state: OutState,
@@ -52,7 +56,7 @@ pub(crate) struct Out {
     pub(crate) filter_hash: u64,
 }
 
-/// A checkout under way, with what it gives to each message.
+/// A pop command that is being applied. It creates the in-flight record for each popped message.
 #[derive(Debug)]
 pub(crate) struct Handover<'a> {
     command: &'a wire::Checkout,
@@ -62,7 +66,8 @@ pub(crate) struct Handover<'a> {
 }
 
 impl<'a> Handover<'a> {
-    /// `nonce` names the deliveries that it makes; `time_ms` is that of the log.
+    /// Creates the context. `nonce` identifies the resulting deliveries, and `time_ms` is the
+    /// timestamp of the log entry.
     pub(crate) fn new(command: &'a wire::Checkout, nonce: u64, time_ms: u64) -> Self {
         let state = match command.renew_client_id.as_str() {
             "" => OutState::Timed,
@@ -71,12 +76,12 @@ impl<'a> Handover<'a> {
         Self { command, state, nonce, time_ms }
     }
 
-    /// Of the group and the topic.
+    /// Returns (group ID, topic ID).
     pub(crate) fn ids(&self) -> (u32, u32) {
         (self.command.group_id, self.command.topic_id)
     }
 
-    /// The first delivery of a message.
+    /// Returns the record for the first delivery of a message.
     pub(crate) fn first(&self, message_group_hash: u64) -> Out {
         Out {
             state: self.state.clone(),
@@ -91,7 +96,8 @@ impl<'a> Handover<'a> {
         }
     }
 
-    /// The next delivery of a message whose time ran out, or the first of one that was held back.
+    /// Returns the record for redelivering an expired message or for delivering a deferred one.
+    /// Returns `None` if the message is still invisible.
     pub(crate) fn again(&self, delivery: &Delivery) -> Option<Out> {
         let first = self.first(delivery.message_group_hash());
         match delivery {
@@ -104,7 +110,8 @@ impl<'a> Handover<'a> {
         }
     }
 
-    /// The same delivery for the same attempt, whose answer got lost.
+    /// Returns the record for a receive request that is retried because its response was lost. The
+    /// attempt number stays the same. Returns `None` if the attempt ID does not match.
     pub(crate) fn repeated(&self, delivery: &Delivery) -> Option<Out> {
         let attempt_hash = self.command.attempt_hash;
         let last =
@@ -115,7 +122,7 @@ impl<'a> Handover<'a> {
 }
 
 impl Out {
-    /// The client for which it is or was renewed.
+    /// Returns the client for which the delivery is or was auto-renewed.
     pub(crate) fn client_id(&self) -> Option<&Arc<str>> {
         match &self.state {
             OutState::Owned(client_id) | OutState::Abandoned(client_id) => Some(client_id),
@@ -123,30 +130,33 @@ impl Out {
         }
     }
 
-    /// Whether it is kept for its client.
+    /// Returns whether the leader auto-renews the delivery for its client.
     pub(crate) fn is_owned(&self) -> bool {
         matches!(self.state, OutState::Owned(_))
     }
 
-    /// Whether a delivery that is kept for its client was renewed: a leader knew that it had arrived.
+    /// Returns whether an owned delivery has been renewed, which implies that a leader knew that
+    /// the client had received it.
     pub(crate) fn is_renewed(&self) -> bool {
         self.visible_at_ms > self.delivered_ms + RENEWAL_MS
     }
 
-    /// The attempts that count: a delivery that was suspended is never the last one.
+    /// Returns the attempt number to compare with the group's limit. It is 0 for a suspended
+    /// delivery, which is never the final attempt.
     pub(super) fn counted_attempts(&self) -> u32 {
         if self.state == OutState::Suspended { 0 } else { self.attempt }
     }
 
-    /// Whether its time has run out, and another delivery is to follow.
+    /// Returns whether the invisible time has ended and the message should be redelivered.
     pub(super) fn came_back(&self, time_ms: u64, max_attempts: u32) -> bool {
-        // Only `upkeep` knows whether an owner has gone: while this node stood still or was down, nobody could renew.
+        // Only the redelivery task can determine that an owner is dead. An owned delivery may have
+        // expired merely because this node was stalled or down and could not renew it.
         self.visible_at_ms <= time_ms && self.counted_attempts() < max_attempts && !self.is_owned()
     }
 }
 
 impl Delivery {
-    /// How often it was handed out.
+    /// Returns the attempt number, or 0 if the message is deferred.
     pub(crate) fn attempt(&self) -> u32 {
         self.out().map_or(0, |out| out.attempt)
     }
@@ -158,12 +168,12 @@ impl Delivery {
         }
     }
 
-    /// Whether it was never handed out.
+    /// Returns whether the message has not been delivered yet.
     pub(crate) fn is_held_back(&self) -> bool {
         self.out().is_none()
     }
 
-    /// `None`: it is held back.
+    /// Returns the in-flight record, or `None` if the message is deferred.
     pub(crate) fn out(&self) -> Option<&Out> {
         match self {
             Self::HeldBack { .. } => None,
@@ -171,33 +181,34 @@ impl Delivery {
         }
     }
 
-    /// See [`Out::client_id`].
+    /// Returns the client for which the delivery is or was auto-renewed.
     pub(super) fn client_id(&self) -> Option<&Arc<str>> {
         self.out()?.client_id()
     }
 
-    /// Whether nobody has it at this time.
+    /// Returns whether the message is deferred or its invisible time has ended by `time_ms`.
     pub(crate) fn is_free(&self, time_ms: u64) -> bool {
         self.out().is_none_or(|out| out.visible_at_ms <= time_ms)
     }
 
-    /// Whether it was handed out and its invisible time ended, or ends, at `since_ms` or later. What was visible for
-    /// longer and not received again counts as abandoned.
+    /// Returns whether the message is protected from retention: it is in flight and its invisible
+    /// time ends at or after `since_ms`. A message that became visible earlier and was not received
+    /// again counts as abandoned.
     pub(crate) fn is_held(&self, since_ms: u64) -> bool {
         self.out().is_some_and(|out| out.visible_at_ms >= since_ms)
     }
 
-    /// Whether the receipt with this nonce is good: the message may be acknowledged with it.
+    /// Returns whether a receipt with this nonce is valid for acknowledging the message.
     pub(crate) fn is_current(&self, nonce: u64, time_ms: u64) -> bool {
-        // Held back again after a reset: no receipt is good.
+        // No receipt is valid for a message that was deferred again after an offset reset.
         self.out().filter(|out| out.nonce == nonce).is_some_and(|out| match out.state {
-            // Its client was told when the time ends.
+            // The client knows the deadline, so the receipt expires with it.
             OutState::Timed | OutState::Suspended => out.visible_at_ms > time_ms,
             OutState::Owned(_) | OutState::Abandoned(_) => true,
         })
     }
 
-    /// Whether the message goes to the dead letters.
+    /// Returns whether `command` moves this message to the dead-letter topic.
     pub(crate) fn is_given_up(&self, command: &wire::DeadLetter, time_ms: u64) -> bool {
         let nonce = command.receipt.unwrap_or_default().nonce;
         match command.exhausted {
@@ -206,7 +217,8 @@ impl Delivery {
         }
     }
 
-    /// The client asks for another invisible time. `nonce` names the delivery from now on.
+    /// Changes the invisible time at the client's request and assigns the new `nonce`. Returns
+    /// `None` if the receipt is no longer valid.
     pub(crate) fn change_invisible(
         &self,
         command: &wire::ChangeInvisible,
@@ -215,26 +227,26 @@ impl Delivery {
     ) -> Option<Out> {
         let out = self.out()?;
         let changed_from = command.receipt.unwrap_or_default().nonce;
-        // A client that lost the answer asks again with the receipt that the change replaced.
+        // A client that missed the response retries with the receipt that the change replaced.
         let again = out.changed_from != 0 && out.changed_from == changed_from;
         let is_current = match again {
             true => out.visible_at_ms > time_ms,
             false => self.is_current(changed_from, time_ms),
         };
         is_current.then_some(Out {
-            // It gets the time that it asked for: no more renewal.
+            // An explicit invisible time turns off automatic renewal.
             state: if command.suspended { OutState::Suspended } else { OutState::Timed },
             visible_at_ms: command.visible_at_ms,
             nonce: if again { out.nonce } else { nonce },
-            // The answer with the message arrived.
+            // The client evidently received the message, so it will not retry the receive request.
             attempt_hash: 0,
             changed_from,
             ..*out
         })
     }
 
-    /// The leader keeps it for its client until `visible_at_ms`; `None`: no longer, since the client is gone or has had it
-    /// for too long.
+    /// Extends the invisible time to `visible_at_ms` on behalf of the owner. Passing `None`
+    /// abandons the delivery, because the client is dead or has held the message for too long.
     pub(crate) fn renew(&self, nonce: u64, visible_at_ms: Option<u64>) -> Option<Out> {
         let out = self.out().filter(|out| out.nonce == nonce)?;
         let client_id = out.client_id()?.clone();
@@ -244,14 +256,15 @@ impl Delivery {
         })
     }
 
-    /// Its client has left.
+    /// Releases the delivery because its client has disconnected. Returns `None` if the delivery
+    /// does not belong to that client.
     pub(crate) fn release(&self, command: &wire::ReleaseClient) -> Option<Out> {
         let (out, client_id) = (self.out()?, self.client_id()?);
         let released = Out { state: OutState::Timed, visible_at_ms: command.visible_at_ms, ..*out };
         (**client_id == command.client_id).then_some(released)
     }
 
-    /// As it lies in the tables.
+    /// Converts the delivery to its state store record.
     pub(crate) fn record(&self) -> wire::InflightRecord {
         let message_group_hash = self.message_group_hash();
         let Self::Out(out) = self else {

@@ -1,8 +1,9 @@
-//! Looking messages up by what their producers called them: ids and keys.
+//! Looks up messages by producer-assigned message ID or key, and transactions by ID.
 //!
-//! Both tables are kept in hours, and so are read an hour at a time, the newest first.
+//! The message ID and key tables are bucketed by hour. Lookups read one bucket at a time, newest
+//! first.
 //!
-//! Not here: reading messages, and telling two keys with one hash apart (`admin::find`).
+//! `admin::find` reads the matching messages and resolves key hash collisions.
 
 use std::ops::ControlFlow;
 
@@ -18,19 +19,19 @@ use super::keys::BUCKET_MS;
 use super::table;
 use crate::state::command;
 
-/// What is remembered of a message id.
+/// A row of the message ID table, which serves both deduplication and lookups by ID.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Remembered {
-    /// Queue and offset; `None`: it was in no queue then.
+    /// The queue ID and offset, or `None` if the message was not enqueued when the row was written.
     pub(crate) position: Option<(u32, u64)>,
-    /// The queue that its sender was told, also without a position.
+    /// The queue ID that was returned to the producer, even if the message was not enqueued.
     pub(super) queue_id: u32,
     pub(crate) time_ms: u64,
-    /// Set when it was delayed then.
+    /// The message's timer, if it was delayed when the row was written.
     pub(crate) timer: Option<wire::Timer>,
 }
 
-/// Everything that is remembered of a message id, the newest first.
+/// Returns all entries for a message ID, newest first.
 pub(crate) fn by_message_id(
     store: &StateStore,
     topic_id: u32,
@@ -41,7 +42,7 @@ pub(crate) fn by_message_id(
     hours.filter_map(|time_ms| Some(remembered(&store.get(&key(time_ms))?))).collect()
 }
 
-/// The message of which a send with this id would be a repetition at `now_ms`.
+/// Returns the earlier message that a send with this ID would duplicate at `now_ms`.
 pub(crate) fn in_window(
     store: &StateStore,
     topic_id: u32,
@@ -52,7 +53,8 @@ pub(crate) fn in_window(
     since(|key| store.get(key), topic_id, message_id, start_ms, now_ms)
 }
 
-/// The newest that is remembered of a message id from `start_ms` on. `get` reads the tables.
+/// Returns the newest entry for a message ID that was written at or after `start_ms`. `get` reads a
+/// key from the state store.
 pub(super) fn since(
     get: impl Fn(&[u8]) -> Option<Vec<u8>>,
     topic_id: u32,
@@ -77,8 +79,8 @@ fn remembered(value: &[u8]) -> Remembered {
     }
 }
 
-/// Calls `visit` with the positions of one hour that have a key with this hash, an hour at a time and the
-/// newest first, until it breaks. An hour with more than `positions_max` is not told in full.
+/// Calls `visit` once per hour bucket, newest first, with the positions of the messages that have
+/// this key hash, until it breaks. Each bucket is truncated to `positions_max` positions.
 pub(crate) fn by_key(
     store: &StateStore,
     topic_id: u32,
@@ -99,7 +101,7 @@ pub(crate) fn by_key(
     }
 }
 
-/// Queue id and offset of the message that a compacted topic has of a key.
+/// Returns the queue ID and offset of the latest message for `key` in a compacted topic.
 pub(crate) fn newest(store: &StateStore, topic_id: u32, key: &str) -> Option<(u32, u64)> {
     let key_hashes = [command::message_group_hash(Some(key)), command::second_key_hash(key)];
     let timer = store.get(&keys::newest_key(topic_id, key_hashes))?;
@@ -107,8 +109,8 @@ pub(crate) fn newest(store: &StateStore, topic_id: u32, key: &str) -> Option<(u3
     Some((record.queue_id, record.newest?.queue_offset))
 }
 
-/// Topic id, queue id and offset of everything whose record lies in that entry and that came into its
-/// queue with a later one.
+/// Returns the (topic ID, queue ID, offset) of each message whose record is in the log entry at
+/// `log_index` but that a later entry enqueued.
 pub(crate) fn moved_of(store: &StateStore, log_index: u64) -> Vec<(u32, u32, u64)> {
     let mut prefix = vec![table::MOVED];
     prefix.extend_from_slice(&log_index.to_be_bytes());
@@ -120,7 +122,7 @@ pub(crate) fn moved_of(store: &StateStore, log_index: u64) -> Vec<(u32, u32, u64
     positions
 }
 
-/// The half message of a transaction that is pending.
+/// Returns the half message of a pending transaction.
 pub(crate) fn half(
     store: &StateStore,
     topic_id: u32,
@@ -129,7 +131,8 @@ pub(crate) fn half(
     store.get(&keys::half_key(topic_id, transaction_id)).map(|value| decode(&value))
 }
 
-/// The timer of a message that is in no queue yet, and where it lies: it is delayed, or its producer has not decided.
+/// Returns the timer record and index entry of a message that is not enqueued yet, because it is
+/// delayed or its transaction is pending.
 pub(crate) fn waiting(
     store: &StateStore,
     topic_id: u32,
@@ -143,7 +146,7 @@ pub(crate) fn waiting(
     super::timer(store, &timer)
 }
 
-/// How a transaction ended, as far as that is remembered.
+/// Returns the outcome of a transaction, if it is still retained.
 pub(crate) fn ended(
     store: &StateStore,
     topic_id: u32,
@@ -154,12 +157,13 @@ pub(crate) fn ended(
         .map(|value| decode(&value))
 }
 
-/// Whether a delayed message was taken back, as far as that is remembered.
+/// Returns whether a delayed message was recalled, if that record is still retained.
 pub(crate) fn is_recalled(store: &StateStore, timer: &wire::Timer) -> bool {
     store.get(&keys::recalled_key(timer)).is_some()
 }
 
-/// The hours that a table reaches over, as milliseconds since 1970, the newest first.
+/// Iterates over the hour buckets that a table spans, newest first, yielding the start of each as
+/// Unix time in milliseconds.
 fn hours(store: &StateStore, table: u8) -> impl Iterator<Item = u64> {
     let hour = |key: &[u8]| u64::from(keys::u32_at(key, 1));
     let mut first = 0;

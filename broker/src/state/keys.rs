@@ -1,43 +1,48 @@
-//! Keys and values of the tables. Keys are big-endian, so that a range scan is in queue order.
+//! The key and value layouts of the state store. The first byte of a key selects the table.
+//! Integers are big-endian, so range scans return keys in numeric order. Sizes are in bytes.
 //!
 //! | table byte | key | value |
 //! |---|---|---|
-//! | 1 topic | topic id (4) | `TopicRecord` |
-//! | 2 queue | topic id (4), queue id (4) | min offset (8), max offset (8), whether messages were taken out (1); only after a trim or that. Of a compacted topic also how many messages it has (8), and their bytes (8) |
-//! | 3 index | topic id (4), queue id (4), queue offset (8) | [`IndexEntry`], 36 to 52 bytes |
-//! | 4 group | group id (4) | `GroupRecord` |
-//! | 5 progress | group id (4), topic id (4), queue id (4) | next offset (8); how many messages table 20 has of it (8), if any |
-//! | 6 in flight | group id (4), topic id (4), queue id (4), queue offset (8) | `InflightRecord` |
-//! | 7 message id | hour of storing (4), topic id (4), message id | queue id (4), queue offset (8), time (8), timer (20) if it is delayed |
-//! | 8 counters | name byte | next topic id, next group id, leader's time, totals, revision, trimmed index, backup, whether the group is drained, lost messages, cluster id |
+//! | 1 topic | topic ID (4) | `TopicRecord` |
+//! | 2 queue | topic ID (4), queue ID (4) | min offset (8), max offset (8), holes flag (1); if compacted, message count (8) and total size (8) |
+//! | 3 index | topic ID (4), queue ID (4), queue offset (8) | [`IndexEntry`], 36 to 52 bytes |
+//! | 4 group | group ID (4) | `GroupRecord` |
+//! | 5 cursor | group ID (4), topic ID (4), queue ID (4) | next offset (8); number of keys in table 20 (8), if nonzero |
+//! | 6 in flight | group ID (4), topic ID (4), queue ID (4), queue offset (8) | `InflightRecord` |
+//! | 7 message ID | hour stored (4), topic ID (4), message ID | queue ID (4), queue offset (8), time (8); timer (20) if delayed |
+//! | 8 counters | optional selector byte | next topic and group IDs, revision, trim index, leader's timestamp, totals, last lite topic ID, backup, draining flag, lost messages, cluster ID |
 //! | 9 timer | due time (8), log index (8), offset (4) | `TimerRecord` |
 //! | 10 timer by log | log index (8), offset (4), timer (20) | empty |
-//! | 11 half | topic id (4), transaction id | `HalfRecord` |
-//! | 12 ended | hour of the end (4), topic id (4), transaction id | `EndedRecord` |
-//! | 13 recalled | hour of the due time (4), timer (20) | message id |
-//! | 14 subscriptions | group id (4), topic id (4) | `SubscriptionRecord` |
-//! | 15 moved | log index (8), topic id (4), queue id (4), queue offset (8) | placed index (8) |
-//! | 16 key | hour of storing (4), topic id (4), key hash (8), queue id (4), queue offset (8) | empty |
-//! | 17 lite topic | topic id (4), queue id (4) | `LiteTopicRecord` |
-//! | 18 lite subscription | group id (4), topic id (4), queue id (4), client id | empty |
-//! | 19 lock | group id (4), topic id (4), queue id (4) | `LockRecord` |
-//! | 20 held behind | group id (4), topic id (4), queue id (4), message group hash (8), queue offset (8) | empty |
+//! | 11 half message | topic ID (4), transaction ID | `HalfRecord` |
+//! | 12 transaction outcome | hour ended (4), topic ID (4), transaction ID | `EndedRecord` |
+//! | 13 recalled | hour due (4), timer (20) | message ID |
+//! | 14 subscriptions | group ID (4), topic ID (4) | `SubscriptionRecord` |
+//! | 15 requeued | log index of the record (8), topic ID (4), queue ID (4), queue offset (8) | log index that enqueued it (8) |
+//! | 16 key index | hour stored (4), topic ID (4), key hash (8), queue ID (4), queue offset (8) | empty |
+//! | 17 lite topic | topic ID (4), queue ID (4) | `LiteTopicRecord` |
+//! | 18 lite subscription | group ID (4), topic ID (4), queue ID (4), client ID | empty |
+//! | 19 lock | group ID (4), topic ID (4), queue ID (4) | `LockRecord` |
+//! | 20 blocked | group ID (4), topic ID (4), queue ID (4), message group hash (8), queue offset (8) | empty |
 //! | 21 user | name | `UserRecord` |
-//! | 22 newest | topic id (4), two hashes of the key (8 each) | timer (20) |
-//! | 23 definition | kind (1), name | `Times` |
-//! | 24 moved topic | topic id (4) | id of the broker group that stores its messages now (8); all bits set: none yet |
-//! | 25 loss | index of the entry that accepted it (8), sequence number (4) | `LossRecord` |
+//! | 22 compacted key | topic ID (4), two key hashes (8 each) | timer (20) of the key's latest message |
+//! | 23 metadata version | kind (1), name | `Times` |
+//! | 24 moved topic | topic ID (4) | ID of the broker group that now stores the topic (8); `u64::MAX` during the handover |
+//! | 25 loss | log index that accepted the loss (8), sequence number (4) | `LossRecord` |
 //!
-//! Tables 5, 6, 14 and 18 to 20 may have keys of deleted topics and groups for a while: see `apply::deleted`.
+//! A queue has a row in table 2 only if it is compacted, was trimmed or had a message removed.
 //!
-//! A timer's log index and offset tell where its record was when it was set; they stay when the record
-//! is carried to the tail of the log. Queue offset `u64::MAX` of a message id: in no queue yet.
+//! Tables 5, 6, 14 and 18 to 20 may temporarily contain keys of deleted topics and consumer groups;
+//! `apply::deleted` removes them incrementally.
+//!
+//! The log index and offset in a timer give the location of its record when the timer was set, and
+//! do not change when the record is relocated. In table 7, a queue offset of `u64::MAX` means that
+//! the message is not enqueued yet.
 
 use raftmq_proto::raftmq::Timer;
 use raftmq_proto::raftmq::definition::Kind;
 use raftmq_raft_store::RecordPlace;
 
-/// Table bytes.
+/// The first key byte of each table.
 pub(super) mod table {
     pub(crate) const TOPIC: u8 = 1;
     pub(crate) const QUEUE: u8 = 2;
@@ -66,32 +71,34 @@ pub(super) mod table {
     pub(crate) const LOSS: u8 = 25;
 }
 
-/// Messages of one hour share a bucket of the tables of message ids and keys, which retention drops as a whole.
+/// The width of a time bucket in the tables that are keyed by hour, such as the message ID and key
+/// indexes. Retention drops whole buckets.
 pub(super) const BUCKET_MS: u64 = 3_600_000;
 
-/// An index entry: where a message lies in the log, and what filtering and ordering need.
+/// An element of a queue: the location of a message record in the log, and the hashes needed for
+/// filtering and ordering. It corresponds to a `ConsumeQueue` entry in RocketMQ.
 ///
-/// Big-endian: log index (8), offset in the entry body (4), length (4), tag hash (8), store time (8),
-/// flags (4; 1: dead letter, 2: a group hash follows, 4: a placed index follows), then what the flags
-/// say: group hash (8), placed index (8).
+/// The encoding is big-endian: log index (8 bytes), offset in the entry body (4), length (4), tag
+/// hash (8), store time (8) and flags (4). Flag 1 marks a dead letter. Flag 2 appends the message
+/// group hash (8), and flag 4 appends `requeued_index` (8), in that order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IndexEntry {
-    /// Log index of the entry that holds the record.
+    /// The index of the log entry that contains the record.
     pub log_index: u64,
-    /// Where the record begins in the entry body.
+    /// The byte offset of the record in the entry body.
     pub offset: u32,
-    /// Length of the record.
+    /// The length of the record in bytes.
     pub length: u32,
-    /// See [`crate::state::command::tag_hash`].
+    /// The hash of the tag, or 0; see [`crate::state::command::tag_hash`].
     pub tag_hash: u64,
-    /// See [`crate::state::command::message_group_hash`].
+    /// The hash of the FIFO message group, or 0; see [`crate::state::command::message_group_hash`].
     pub message_group_hash: u64,
-    /// Leader's time when it came into its queue.
+    /// The leader's timestamp when the message was enqueued, as Unix time in milliseconds.
     pub stored_ms: u64,
-    /// Whether this is the index entry of a dead letter: its record names its original topic.
+    /// Whether the message is a dead letter, in which case its record names the original topic.
     pub dead_letter: bool,
-    /// Log index of the entry that put it into its queue, when that is not the one that holds the
-    /// record: it was delayed, in a transaction, or dead-lettered. Retention goes by it.
+    /// The index of the log entry that enqueued the message, if it was enqueued separately from its
+    /// record because it was delayed, transactional or dead-lettered. Retention uses this index.
     pub requeued_index: Option<u64>,
 }
 
@@ -100,12 +107,12 @@ const HAS_MESSAGE_GROUP: u32 = 2;
 const HAS_ENQUEUED_INDEX: u32 = 4;
 
 impl IndexEntry {
-    /// Log index of the entry that put it into its queue.
+    /// Returns the index of the log entry that enqueued the message.
     pub fn enqueued_index(&self) -> u64 {
         self.requeued_index.unwrap_or(self.log_index)
     }
 
-    /// Where its record lies in the log.
+    /// Returns the location of the message record in the log.
     pub fn record(&self) -> RecordPlace {
         RecordPlace { index: self.log_index, offset: self.offset, length: self.length }
     }
@@ -154,7 +161,7 @@ impl IndexEntry {
     }
 }
 
-/// A key of numbers after a table byte.
+/// Builds a key from a table byte and a sequence of integers.
 pub(super) fn key(table: u8, numbers: &[u32]) -> Vec<u8> {
     let mut key = Vec::with_capacity(1 + numbers.len() * 4 + 8);
     key.push(table);
@@ -164,14 +171,14 @@ pub(super) fn key(table: u8, numbers: &[u32]) -> Vec<u8> {
     key
 }
 
-/// Like [`key`], ending with a queue offset.
+/// Builds a key like [`key`] and appends a queue offset.
 pub(super) fn offset_key(table: u8, numbers: &[u32], offset: u64) -> Vec<u8> {
     let mut key = key(table, numbers);
     key.extend_from_slice(&offset.to_be_bytes());
     key
 }
 
-/// Key of a message that is held behind another one of its message group.
+/// Returns the key of a message that is blocked behind a deferred message of its message group.
 pub(super) fn behind_key(
     (group_id, topic_id): (u32, u32),
     queue_id: u32,
@@ -184,36 +191,35 @@ pub(super) fn behind_key(
     key
 }
 
-/// The queue offset in such a key.
+/// Extracts the queue offset from a key built by `behind_key`.
 pub(super) fn behind_at(key: &[u8]) -> u64 {
     u64_at(key, 21)
 }
 
-/// Key of a user.
 pub(super) fn user_key(name: &str) -> Vec<u8> {
     [&[table::USER][..], name.as_bytes()].concat()
 }
 
-/// Key of the times of a topic, consumer group or user.
+/// Returns the key of the metadata version of a topic, consumer group or user.
 pub(super) fn definition_key((kind, name): &(Kind, String)) -> Vec<u8> {
     [&[table::DEFINITION, *kind as u8][..], name.as_bytes()].concat()
 }
 
-/// Key of a message id stored at `time_ms`.
+/// Returns the key of a message ID that was stored at `time_ms`.
 pub(super) fn message_id_key(time_ms: u64, topic_id: u32, message_id: &[u8]) -> Vec<u8> {
     let mut key = key(table::MESSAGE_ID, &[(time_ms / BUCKET_MS) as u32, topic_id]);
     key.extend_from_slice(message_id);
     key
 }
 
-/// What the places of messages with a key begin with that were stored in an hour.
+/// Returns the prefix of all key index rows for `key_hash` in the hour that contains `time_ms`.
 pub(super) fn key_prefix(time_ms: u64, topic_id: u32, key_hash: u64) -> Vec<u8> {
     let mut key = key(table::KEY, &[(time_ms / BUCKET_MS) as u32, topic_id]);
     key.extend_from_slice(&key_hash.to_be_bytes());
     key
 }
 
-/// Key of a place by a key of the message that was stored there at `time_ms`.
+/// Returns the key index row that maps `key_hash` to a message enqueued at `time_ms`.
 pub(super) fn key_key(
     time_ms: u64,
     topic_id: u32,
@@ -226,14 +232,14 @@ pub(super) fn key_key(
     key
 }
 
-/// Key of the outcome of a transaction that ended at `time_ms`.
+/// Returns the key of the outcome of a transaction that ended at `time_ms`.
 pub(super) fn ended_key(time_ms: u64, topic_id: u32, transaction_id: &[u8]) -> Vec<u8> {
     let mut key = key(table::ENDED, &[(time_ms / BUCKET_MS) as u32, topic_id]);
     key.extend_from_slice(transaction_id);
     key
 }
 
-/// Key of the subscription of a client to a lite topic.
+/// Returns the key of a client's subscription to a lite topic.
 pub(super) fn lite_subscription_key(
     (group_id, topic_id): (u32, u32),
     queue_id: u32,
@@ -244,24 +250,24 @@ pub(super) fn lite_subscription_key(
     key
 }
 
-/// Key of the half message of a transaction.
+/// Returns the key of a transaction's half message.
 pub(super) fn half_key(topic_id: u32, transaction_id: &[u8]) -> Vec<u8> {
     let mut key = key(table::HALF, &[topic_id]);
     key.extend_from_slice(transaction_id);
     key
 }
 
-/// Key of what a compacted topic has of a message key with these hashes.
+/// Returns the key under which a compacted topic tracks the latest message for a message key.
 pub(super) fn newest_key(topic_id: u32, key_hashes: [u64; 2]) -> Vec<u8> {
     let mut key = key(table::NEWEST, &[topic_id]);
     key_hashes.iter().for_each(|hash| key.extend_from_slice(&hash.to_be_bytes()));
     key
 }
 
-/// Bytes of a timer in keys.
+/// The size of an encoded timer.
 pub(super) const TIMER_BYTES: usize = 20;
 
-/// Key of a timer.
+/// Returns the key of a timer in the table that is ordered by due time.
 pub(super) fn timer_key(timer: &Timer) -> Vec<u8> {
     let mut key = Vec::with_capacity(1 + TIMER_BYTES);
     key.push(table::TIMER);
@@ -269,7 +275,7 @@ pub(super) fn timer_key(timer: &Timer) -> Vec<u8> {
     key
 }
 
-/// Key of a timer whose record lies at `entry`.
+/// Returns the key of a timer in the table that is ordered by the location of its record, `entry`.
 pub(super) fn timer_by_log_key(entry: &IndexEntry, timer: &Timer) -> Vec<u8> {
     let mut key = key(table::TIMER_BY_LOG, &[]);
     key.extend_from_slice(&entry.log_index.to_be_bytes());
@@ -278,14 +284,15 @@ pub(super) fn timer_by_log_key(entry: &IndexEntry, timer: &Timer) -> Vec<u8> {
     key
 }
 
-/// Key of a delayed message that was recalled.
+/// Returns the key that marks a delayed message as recalled.
 pub(super) fn recalled_key(timer: &Timer) -> Vec<u8> {
     let mut key = key(table::RECALLED, &[(timer.due_ms / BUCKET_MS) as u32]);
     put_timer(&mut key, timer);
     key
 }
 
-/// Key of an index entry whose record was stored before it came into its queue.
+/// Returns the key of a requeued index entry, whose record was written at `log_index` and enqueued
+/// later.
 pub(super) fn moved_key(log_index: u64, topic_id: u32, queue_id: u32, offset: u64) -> Vec<u8> {
     let mut key = vec![table::MOVED];
     key.extend_from_slice(&log_index.to_be_bytes());
@@ -295,7 +302,7 @@ pub(super) fn moved_key(log_index: u64, topic_id: u32, queue_id: u32, offset: u6
     key
 }
 
-/// Returns the smallest key of a table whose keys begin with a log index.
+/// Returns the smallest key for `log_index` in a table whose keys start with a log index.
 pub(super) fn log_index_key(table: u8, log_index: u64) -> Vec<u8> {
     [&[table][..], &log_index.to_be_bytes()].concat()
 }
@@ -314,7 +321,7 @@ pub(super) fn timer_at(bytes: &[u8], at: usize) -> Timer {
     }
 }
 
-/// Everything that begins with `prefix`: the first key after it.
+/// Returns the exclusive upper bound of the keys that start with `prefix`.
 pub(super) fn end_of(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {

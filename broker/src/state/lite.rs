@@ -1,14 +1,18 @@
-//! Lite topics: queues of one parent topic that come into being when they are first named, by the
-//! hundred thousand, and are consumed by clients that name them.
+//! Lite topics: named queues of a parent topic that are created on first use. A parent may have
+//! hundreds of thousands, and clients subscribe to them by name.
 //!
-//! A lite topic is a queue whose id begins at [`LITE_QUEUES_FROM`], so that everything that goes by
-//! queue ids (index entries, cursors, deliveries, receipts) works for it as for any other. What one
-//! costs is an entry in the maps here, about 200 bytes, and nothing on disk but its name.
+//! A lite topic is a queue whose ID is at least [`LITE_QUEUES_FROM`], so index entries, cursors,
+//! deliveries and receipts work as for any other queue. Each lite topic costs about 200 bytes in
+//! the maps of this module, and only its name on disk.
 //!
-//! Invariants: ids are never used for another lite topic while they are known; a subscriber of a group
-//! appears in both of its maps, and subscribes through [`Consumptions`](super::Consumptions).
+//! Invariants:
 //!
-//! Not here: the tables, quotas (`apply`), who is handed what (`receive::lite`).
+//! - The ID of an existing lite topic is never assigned to another lite topic of the same parent.
+//! - Every subscription appears in both maps of `LiteConsumption`, and is added through
+//!   [`Consumptions`](super::Consumptions).
+//!
+//! `apply` persists lite topics and enforces quotas. The leader's dispatchers choose which
+//! subscriber receives which message.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -20,19 +24,19 @@ use raftmq_proto::raftmq as wire;
 use super::Progress;
 use super::Queue;
 
-/// The first queue id of a lite topic; queues of a topic are fewer.
+/// The lowest queue ID of a lite topic. All regular queues have lower IDs.
 pub const LITE_QUEUES_FROM: u32 = 1 << 24;
 
-/// Lite topics of one parent unless it was made with another limit: 40 MB of memory on every node.
+/// The default limit on lite topics per parent topic. This many take 40 MB of memory on every node.
 pub const LITE_TOPICS_DEFAULT: u32 = 200_000;
 
-/// Lite topics to which one client subscribes, unless its group was made with another limit.
+/// The default limit on the number of lite topics that one client subscribes to.
 pub const LITE_SUBSCRIPTIONS_DEFAULT: u32 = 2_000;
 
-/// How long an empty lite topic to which nobody subscribes is remembered.
+/// The time for which an empty lite topic without subscribers is retained after its last use.
 pub const LITE_EMPTY_KEPT_MS: u64 = 3_600_000;
 
-/// How many lite topics a topic may have.
+/// Returns the maximum number of lite topics that `topic` may have.
 pub(crate) fn lite_topics_max(topic: &wire::TopicRecord) -> u32 {
     match topic.lite_topics_max {
         0 => LITE_TOPICS_DEFAULT,
@@ -40,7 +44,7 @@ pub(crate) fn lite_topics_max(topic: &wire::TopicRecord) -> u32 {
     }
 }
 
-/// To how many lite topics of one topic a client of the group may subscribe.
+/// Returns the maximum number of lite topics per parent that a client of `group` may subscribe to.
 pub(crate) fn lite_subscriptions_max(group: &wire::GroupRecord) -> u32 {
     match group.lite_subscriptions_max {
         0 => LITE_SUBSCRIPTIONS_DEFAULT,
@@ -48,7 +52,7 @@ pub(crate) fn lite_subscriptions_max(group: &wire::GroupRecord) -> u32 {
     }
 }
 
-/// Whether a queue id is that of a lite topic.
+/// Returns whether a queue ID belongs to a lite topic.
 pub(crate) fn is_lite(queue_id: u32) -> bool {
     queue_id >= LITE_QUEUES_FROM
 }
@@ -60,12 +64,12 @@ pub struct LiteTopics {
     ids: BTreeMap<Arc<str>, u32>,
 }
 
-/// One lite topic.
+/// A lite topic and the queue that backs it.
 #[derive(Clone, Debug)]
 pub struct LiteTopic {
     pub(crate) name: Arc<str>,
     pub(crate) queue: Queue,
-    /// When it was made or last sent to, leader's time.
+    /// The leader's timestamp at its creation or last message.
     pub(crate) touched_ms: u64,
 }
 
@@ -86,7 +90,7 @@ impl LiteTopics {
         self.ids.get(name).copied()
     }
 
-    /// Each lite topic with its queue id, by name from `name` on.
+    /// Iterates over the lite topics and their queue IDs in name order, starting at `name`.
     pub(crate) fn named_from<'a>(
         &'a self,
         name: &str,
@@ -95,16 +99,17 @@ impl LiteTopics {
         from.filter_map(|(_, id)| Some((*id, self.by_id.get(id)?)))
     }
 
-    /// Each lite topic from `queue_id` on, in this order.
+    /// Iterates over the lite topics in queue ID order, starting at `queue_id`.
     pub(crate) fn each_from(&self, queue_id: u32) -> impl Iterator<Item = (u32, &LiteTopic)> {
         self.by_id.range(queue_id..).map(|(id, lite)| (*id, lite))
     }
 
-    /// An id that no lite topic of this parent has; `last` is the newest one of any parent.
+    /// Returns the next ID after `last` that this parent does not use. `last` is the most recently
+    /// assigned ID across all parents.
     pub(super) fn next_id(&self, last: u32) -> u32 {
         let mut id = last;
         loop {
-            // Numbers begin again after four thousand million.
+            // IDs wrap around after about four billion lite topics.
             id = id.wrapping_add(1).max(LITE_QUEUES_FROM);
             if !self.by_id.contains_key(&id) {
                 return id;
@@ -125,7 +130,7 @@ impl LiteTopics {
         }
     }
 
-    /// A message came into the queue of a lite topic.
+    /// Records that a message was appended to a lite topic at `time_ms`.
     pub(crate) fn touch(&mut self, queue_id: u32, time_ms: u64) {
         if let Some(lite) = self.by_id.get_mut(&queue_id) {
             lite.touched_ms = lite.touched_ms.max(time_ms);
@@ -133,24 +138,24 @@ impl LiteTopics {
     }
 }
 
-/// How far a group is in the lite topics of one parent, and which client subscribes to which.
+/// The cursors and subscriptions of one consumer group in the lite topics of one parent.
 #[derive(Clone, Debug, Default)]
 pub struct LiteConsumption {
-    /// By queue id; of lite topics to which the group subscribed at some time.
+    /// The cursors of the lite topics that the group has ever subscribed to, by queue ID.
     pub(crate) progress: BTreeMap<u32, Progress>,
     members: BTreeMap<Arc<str>, BTreeSet<u32>>,
     subscribers: BTreeMap<u32, BTreeSet<Arc<str>>>,
-    /// Number of subscriptions of all members.
+    /// The total number of subscriptions of all members.
     pub(super) count: usize,
 }
 
 impl LiteConsumption {
-    /// What a client subscribes to, by queue id.
+    /// Returns the queue IDs of the lite topics that a client subscribes to.
     pub(crate) fn of_client(&self, client_id: &str) -> Option<&BTreeSet<u32>> {
         self.members.get(client_id)
     }
 
-    /// Who subscribes to a lite topic, in the order of their ids.
+    /// Iterates over the subscribers of a lite topic, in client ID order.
     pub(crate) fn subscribers(&self, queue_id: u32) -> impl Iterator<Item = &Arc<str>> {
         self.subscribers.get(&queue_id).into_iter().flatten()
     }
@@ -159,7 +164,7 @@ impl LiteConsumption {
         self.subscribers.get(&queue_id).map_or(0, BTreeSet::len)
     }
 
-    /// Everybody who subscribes to something, and to what.
+    /// Iterates over the subscribed clients, each with the queue IDs of its lite topics.
     pub(crate) fn members(&self) -> impl Iterator<Item = (&Arc<str>, &BTreeSet<u32>)> {
         self.members.iter()
     }

@@ -1,11 +1,28 @@
-//! The replicated state of a broker group: topics, queues, groups, progress.
+//! The replicated state machine of a broker group: topics, queue indexes, consumer groups,
+//! in-flight messages, timers, transactions and users.
 //!
-//! What is small and needed for each decision is held in memory, and all of it also lies in the
-//! tables, from which it is loaded at start. Index entries and message ids are in the tables only.
+//! The leader makes every decision that depends on a clock or on clients, and proposes it as a
+//! [`command::Command`]. On each replica, [`Applier`] applies the committed commands in log order
+//! and returns a [`CommandReply`] for each. Message bodies stay in the commit log; a queue is a
+//! sequence of [`IndexEntry`] values that point into the log.
 //!
-//! Invariants: changed by `apply` alone; the same commands give the same state on every replica.
+//! The state store (RocksDB) persists the state. [`State`] caches the small parts that every
+//! request needs, and is loaded from the store at startup. Queue indexes, message IDs, timers and
+//! half messages are read from the store. [`View`] exposes both parts to tests and tools.
 //!
-//! Not here: deciding (the leader does, `receive` and `send`), clocks, bodies.
+//! # Invariants
+//!
+//! - Only [`Applier`] modifies the state.
+//! - The same commands produce the same state on every replica. The only clock is the leader's
+//!   timestamp in each log entry. A few in-memory indexes and caches may differ between replicas,
+//!   but never affect the result of a command.
+//! - Topic IDs and consumer group IDs are never reused.
+//!
+//! # Locking
+//!
+//! [`SharedState`] wraps [`State`] in a read-write lock. The applier holds the write lock for one
+//! log entry and writes to the store before it unlocks, so memory is never ahead of the store. A
+//! slow reader stalls the applier, so readers must keep their critical sections short.
 
 mod apply;
 pub mod command;
@@ -90,104 +107,114 @@ pub use self::view::ProgressView;
 pub use self::view::QueueView;
 pub use self::view::View;
 
-/// How long message ids are remembered to recognize a repeated send. The same on every node, since
-/// it decides what a send does.
+/// The time for which the broker deduplicates sends by message ID. It affects the result of a send,
+/// so it must be equal on all replicas.
 pub const DEDUP_WINDOW_MS: u64 = 600_000;
 
-/// How long it is remembered how a transaction ended. The same on every node, since it decides what a
-/// repeated decision is answered.
+/// The time for which the outcome of an ended transaction is retained. It affects the reply to a
+/// duplicate commit or rollback, so it must be equal on all replicas.
 pub const ENDED_WINDOW_MS: u64 = 24 * 3_600_000;
 
-/// How long the deletion of a key stays in a compacted topic, for consumers that are behind. The same on every node,
-/// since it decides what is in the topic.
+/// The time for which a compacted topic retains a tombstone, so that lagging consumers see the
+/// deletion. It affects the contents of the topic, so it must be equal on all replicas.
 pub const DELETION_KEPT_MS: u64 = 72 * 3_600_000;
 
-/// How long a deleted topic can be restored. The leader purges it afterwards.
+/// The time for which a deleted topic can be restored before the leader purges it.
 pub(crate) const UNDELETE_WITHIN_MS: u64 = 24 * 3_600_000;
 
-/// How many moved index entries are read at most while the state is locked.
+/// The maximum number of requeued index entries to scan while holding the state lock.
 const MOVED_LOOKED_AT_MAX: usize = 1000;
-/// How many messages of a queue are read one after the other, which takes as long as one search, before others are passed
-/// over.
+/// The number of index entries to read sequentially before seeking instead. Reading this many costs
+/// about as much as one seek.
 const READ_ON_MAX: usize = 16;
 
-/// The whole replicated state, as far as it is in memory.
+/// The in-memory part of the replicated state.
 #[derive(Debug)]
 pub struct State {
     pub(crate) topics: BTreeMap<u32, Topic>,
     topic_ids: BTreeMap<String, u32>,
-    /// Deleted topics that can be restored, by id. Their keys stay in the tables. Retention ignores them, so their queues may
-    /// begin with messages that are gone: restoring trims those.
+    /// Deleted topics that can still be restored, by ID. Their keys stay in the state store.
+    /// Retention skips them, so their queues may start with messages that are no longer in the log;
+    /// restoring a topic trims those messages.
     pub(crate) deleted_topics: BTreeMap<u32, Topic>,
-    /// Queues of topics with a retention of their own, by when their first message is too old or before that:
-    /// (milliseconds since 1970, topic id, queue id). Replicas may differ here.
+    /// Queues of topics with per-topic retention, ordered by a lower bound on the expiry of their
+    /// first message: (Unix time in milliseconds, topic ID, queue ID). May differ between replicas.
     expiring: BTreeSet<(u64, u32, u32)>,
-    /// Those for which that time had come at the last trim, in the order in which trims look at them: (topic id, queue id).
+    /// Queues that were due in `expiring` at the last trim, in the order in which trims visit them:
+    /// (topic ID, queue ID).
     overdue: BTreeSet<(u32, u32)>,
-    /// Topics that keep the newest message of each key.
+    /// The IDs of compacted topics, which keep only the latest message for each key.
     pub(crate) compacted: BTreeSet<u32>,
     pub(crate) groups: BTreeMap<u32, wire::GroupRecord>,
     group_ids: BTreeMap<String, u32>,
-    /// Replaced when they change.
+    /// Users and their policies. Copied on write, so that readers can keep a snapshot.
     pub(crate) rules: Arc<Rules>,
     pub(crate) definitions: Definitions,
-    /// The id of the cluster to which this group belongs. 0: none yet.
+    /// The ID of the cluster that this broker group has joined, or 0 if it has not joined one.
     pub(crate) cluster_id: u64,
-    /// Producers are to send to other broker groups.
+    /// Whether producers should send to other broker groups instead.
     pub(crate) is_draining: bool,
     pub(crate) consumptions: Consumptions,
-    /// Every queue from which retention may take messages, by where the first of them came into it or before that:
-    /// (log index, topic id, queue id). Replicas may differ here.
+    /// All queues that retention may trim, ordered by a lower bound on the log index that enqueued
+    /// their first message: (log index, topic ID, queue ID). May differ between replicas.
     oldest: BTreeSet<(u64, u32, u32)>,
     pub(crate) recent: RecentIndex,
     next_topic_id: u32,
     next_group_id: u32,
-    /// The newest id of a lite topic of any parent.
+    /// The most recently assigned lite topic queue ID, across all parent topics.
     last_lite_id: u32,
-    /// Leader's time of the last entry; never goes back.
+    /// The leader's timestamp in the last applied entry, as Unix time in milliseconds. Never
+    /// decreases.
     pub(crate) time_ms: u64,
-    /// Messages that were sent, and messages that were delivered to consumers, as of that time.
+    /// The number of messages sent by producers, as of `time_ms`.
     messages_in: Total,
+    /// The number of messages delivered to consumers, as of `time_ms`.
     messages_out: Total,
-    /// Log index of the last change of a topic or group.
+    /// The log index of the last change to a topic or consumer group.
     pub(crate) revision: u64,
-    /// Retention has deleted everything before this log index.
+    /// Retention has deleted all messages that were enqueued before this log index.
     pub(crate) trimmed_before: u64,
-    /// No timer is due before this time; `u64::MAX` without one.
+    /// A lower bound on the due time of the next timer, or `u64::MAX` if there are no timers.
     pub(crate) next_due_ms: u64,
-    /// The newest complete backup that is on record.
+    /// The most recently recorded complete backup.
     pub(crate) backup: wire::NoteBackup,
-    /// The number of messages that accepted losses have removed since the group was created.
+    /// The number of messages removed by `AcceptLoss` commands since the broker group was created.
     pub(crate) lost_messages: u64,
-    /// Purged topics whose lite topics are still in `oldest`, from this queue id on.
+    /// Purged topics whose lite topics are still listed in `oldest`, each with the first queue ID
+    /// that remains to be removed.
     deleted_parents: Vec<(Topic, u32)>,
-    /// What was deleted and takes long to free: not while the state is locked.
+    /// Deleted values that are expensive to drop. The applier drops them after it releases the
+    /// lock.
     gone: Vec<Box<dyn Any + Send + Sync>>,
 }
 
-/// Stands for the id of the group to which a topic has moved, until that one has taken it. No group has this id.
+/// The value of `Topic::moved_to` until the target broker group has taken over the topic. No broker
+/// group has this ID.
 pub(crate) const MOVING: u64 = u64::MAX;
 
 /// A topic and its queues.
 #[derive(Clone, Debug)]
 pub struct Topic {
-    /// Shared: a copy of all of them takes the lock for a moment only.
+    /// The topic's configuration. The `Arc` lets a reader copy all records without holding the lock
+    /// for long.
     pub(crate) record: Arc<wire::TopicRecord>,
-    /// By queue id.
+    /// The regular queues, indexed by queue ID.
     pub(crate) queues: Vec<Queue>,
-    /// Its lite topics, each a queue of its own.
+    /// The lite topics of this topic. Each is backed by one queue.
     pub(crate) lite: LiteTopics,
-    /// Id of the broker group that stores its messages now. 0: this one. [`MOVING`]: none.
+    /// The ID of the broker group that now stores the topic's messages: 0 for the local group, or
+    /// [`MOVING`] during a handover.
     pub(crate) moved_to: u64,
 }
 
 impl Topic {
-    /// Whether it is in this broker group. So it is while it moves to another one, which may not have it yet.
+    /// Returns whether the topic belongs to this broker group. A topic that is moving still does,
+    /// because the target group may not have it yet.
     pub(crate) fn is_here(&self) -> bool {
         matches!(self.moved_to, 0 | MOVING)
     }
 
-    /// The queue with this id, of a lite topic or not.
+    /// Returns the regular queue or lite topic queue with this ID.
     pub(crate) fn queue(&self, queue_id: u32) -> Option<&Queue> {
         match is_lite(queue_id) {
             true => self.lite.get(queue_id).map(|lite| &lite.queue),
@@ -195,7 +222,7 @@ impl Topic {
         }
     }
 
-    /// See [`Self::queue`].
+    /// Returns a mutable reference to the regular queue or lite topic queue with this ID.
     pub(crate) fn queue_mut(&mut self, queue_id: u32) -> Option<&mut Queue> {
         match is_lite(queue_id) {
             true => self.lite.queue_mut(queue_id),
@@ -203,65 +230,69 @@ impl Topic {
         }
     }
 
-    /// Its queues from `queue_id` on, including those of its lite topics, in the order of their ids.
+    /// Iterates over all queues, including lite topic queues, in ID order, starting at `queue_id`.
     pub(crate) fn queues_from(&self, queue_id: u32) -> impl Iterator<Item = (u32, &Queue)> {
         let lite = self.lite.each_from(queue_id).map(|(queue_id, lite)| (queue_id, &lite.queue));
         (0_u32..).zip(&self.queues).skip(queue_id as usize).chain(lite)
     }
 
-    /// Whether its messages belong to lite topics.
+    /// Returns whether this topic is a parent of lite topics.
     pub(crate) fn is_lite(&self) -> bool {
         self.takes(MessageType::Lite)
     }
 
-    /// Whether it takes messages of this type.
+    /// Returns whether the topic accepts messages of this type.
     pub(crate) fn takes(&self, message_type: MessageType) -> bool {
         self.record.message_types.contains(&message_type.into())
     }
 
-    /// Whether all its messages have an order: then it is in one broker group only.
+    /// Returns whether all messages of the topic are ordered. An ordered topic exists in only one
+    /// broker group.
     pub(crate) fn is_ordered(&self) -> bool {
         route::is_ordered(&self.record.message_types, self.record.compacted)
     }
 
-    /// Whether it holds the dead letters of a group.
+    /// Returns whether this is the dead-letter topic of a consumer group.
     pub(crate) fn is_of_dead_letters(&self) -> bool {
         !self.record.dead_letters_of.is_empty()
     }
 
-    /// Whether messages in queues with higher numbers go first.
+    /// Returns whether this is a priority topic, in which queues with higher IDs are delivered
+    /// first.
     pub(crate) fn is_by_priority(&self) -> bool {
         self.takes(MessageType::Priority)
     }
 }
 
-/// Readable offsets of a queue: `min` inclusive, `max` exclusive.
+/// The bounds of a queue. Offsets in `min..max` are readable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Queue {
     pub(crate) min: u64,
     pub(crate) max: u64,
-    /// Messages were taken out of it: an offset in between may have none.
+    /// Whether individual messages were removed, so that some offsets in `min..max` may be empty.
     pub(crate) holes: bool,
-    /// Set for a compacted topic, from which retention takes nothing.
+    /// Statistics of the live messages if the topic is compacted. Retention never trims a compacted
+    /// queue.
     pub(crate) newest: Option<Newest>,
     pub(crate) first: First,
 }
 
-/// The messages of a queue of a compacted topic, each the newest of its key.
+/// The number and size of the live messages (one per key) in a queue of a compacted topic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Newest {
     pub(crate) count: u64,
-    /// Of their records.
+    /// The total size of the message records.
     pub(crate) bytes: u64,
 }
 
 impl Queue {
-    /// A new queue of this topic.
+    /// Creates an empty queue for `topic`.
     fn of(topic: &wire::TopicRecord) -> Self {
         Self { newest: topic.compacted.then(Newest::default), ..Self::default() }
     }
 
-    /// As its record tells, which may be older than its last messages.
+    /// Decodes a stored queue record. Messages may have been appended since it was written, so
+    /// `max` can be out of date.
     fn decode(value: &[u8]) -> Self {
         Self {
             min: keys::u64_at(value, 0),
@@ -273,19 +304,21 @@ impl Queue {
         }
     }
 
-    /// Whether it has lost messages from its front only: then the index entry at an offset never changes.
+    /// Returns whether messages were only ever removed from the front of the queue. If so, the
+    /// index entry at an offset never changes.
     pub(crate) fn is_whole(&self) -> bool {
         !self.holes && self.newest.is_none()
     }
 
-    /// How many messages it has from `offset` on, at most: an offset may have none.
+    /// Returns an upper bound on the number of messages at or after `offset`. Some offsets may be
+    /// empty.
     pub(crate) fn count_from(&self, offset: u64) -> u64 {
         let count = self.max.saturating_sub(offset);
         self.newest.map_or(count, |newest| newest.count.min(count))
     }
 }
 
-/// When the first message of a queue came into it, or a time before that.
+/// Lower bounds on the log index and the time at which the first message of a queue was enqueued.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct First {
     enqueued_index: u64,
@@ -297,7 +330,7 @@ impl First {
         Self { enqueued_index: entry.enqueued_index(), stored_ms: entry.stored_ms }
     }
 
-    /// When it is too old for a topic that keeps its messages for this time.
+    /// Returns the time at which the first message expires under the given retention period.
     fn expires_ms(self, retention_ms: u64) -> u64 {
         self.stored_ms.saturating_add(retention_ms)
     }
@@ -339,29 +372,29 @@ impl Default for State {
 }
 
 impl State {
-    /// The topic called `name`.
+    /// Returns the topic with this name.
     pub fn topic(&self, name: &str) -> Option<&Topic> {
         self.topics.get(self.topic_ids.get(name)?)
     }
 
-    /// The consumer group called `name`.
+    /// Returns the consumer group with this name.
     pub fn group(&self, name: &str) -> Option<&wire::GroupRecord> {
         self.groups.get(self.group_ids.get(name)?)
     }
 
-    /// Messages that were sent, and messages that were delivered to consumers, as of `now_ms`.
+    /// Returns the counters of sent and delivered messages, in that order, as of `now_ms`.
     pub fn totals(&self, now_ms: u64) -> [Total; 2] {
         [self.messages_in, self.messages_out].map(|total| total.at(self.time_ms, now_ms))
     }
 
-    /// The delivery that `receipt` speaks of, whatever its nonce.
+    /// Returns the delivery that `receipt` refers to, without checking the nonce.
     pub(crate) fn delivery(&self, receipt: &wire::Receipt) -> Option<&Delivery> {
         let consumption = self.consumptions.get(&(receipt.group_id, receipt.topic_id))?;
         consumption.delivery(receipt.queue_id, receipt.offset)
     }
 
-    /// Messages of a topic that a consumer group has not consumed, counted for each group; all messages, if none consumes
-    /// from it.
+    /// Returns the backlog of a topic, summed over its consumer groups. If no group consumes the
+    /// topic, returns the number of messages in it.
     pub(crate) fn unconsumed_count(&self, topic_id: u32) -> u64 {
         let Some(topic) = self.topics.get(&topic_id) else { return 0 };
         let mut consumptions = self.consumptions.of_topic(topic_id).peekable();
@@ -380,8 +413,10 @@ impl State {
         count
     }
 
-    /// Queues with messages that came into them before this log index, and perhaps some others, the oldest first:
-    /// (log index, topic id, queue id). Begins after `last`; with (0, 0, 0) at the first one.
+    /// Iterates over the queues that may contain messages enqueued before `log_index`, oldest
+    /// first, as (log index, topic ID, queue ID). The result may include false positives.
+    ///
+    /// Iteration resumes after `last`; pass `(0, 0, 0)` to start from the beginning.
     pub(crate) fn older_than(
         &self,
         log_index: u64,
@@ -391,14 +426,14 @@ impl State {
         rest.take_while(move |(first_index, ..)| *first_index < log_index)
     }
 
-    /// When the oldest message came into its queue, or a time before that. 0: not known.
+    /// Returns a lower bound on the time at which the oldest message was enqueued, or 0 if unknown.
     pub(crate) fn oldest_ms(&self) -> u64 {
         let (_, topic_id, queue_id) = self.oldest.first().copied().unwrap_or_default();
         let queue = self.topics.get(&topic_id).and_then(|topic| topic.queue(queue_id));
         queue.map_or(0, |queue| queue.first.stored_ms)
     }
 
-    /// Of the deleted topics for which `is_wanted` holds, the one that was deleted last.
+    /// Returns the most recently deleted topic that satisfies `is_wanted`.
     pub(crate) fn last_deleted(
         &self,
         is_wanted: impl Fn(&wire::TopicRecord) -> bool,
@@ -407,12 +442,12 @@ impl State {
         wanted.max_by_key(|topic| topic.record.deleted_ms).map(|topic| topic.record.clone())
     }
 
-    /// A topic that exists, or that is deleted and can be restored.
+    /// Returns the topic with this ID, even if it is deleted, as long as it can be restored.
     pub(crate) fn kept_topic(&self, topic_id: u32) -> Option<&Topic> {
         self.topics.get(&topic_id).or_else(|| self.deleted_topics.get(&topic_id))
     }
 
-    /// See [`Self::kept_topic`].
+    /// Returns a mutable reference to the topic with this ID, even if it is deleted but restorable.
     fn kept_topic_mut(&mut self, topic_id: u32) -> Option<&mut Topic> {
         match self.topics.get_mut(&topic_id) {
             Some(topic) => Some(topic),
@@ -420,10 +455,12 @@ impl State {
         }
     }
 
-    /// Moves a topic that no longer has its name to the deleted ones, where neither clients nor retention find it.
+    /// Moves a topic to `deleted_topics`, which hides it from clients and from retention. The
+    /// caller must already have removed its name from `topic_ids`.
     fn hide_topic(&mut self, topic_id: u32) {
         let Some(topic) = self.topics.get(&topic_id) else { return };
-        // There may be millions of lite topics: trims drop the rest when they come to them.
+        // A topic may have millions of lite topics. Unlist a bounded number now; later trims drop
+        // the rest as they encounter them.
         let queues = topic.queues_from(0).take(topic.queues.len() + RELEASED_MAX);
         for queue_id in Vec::from_iter(queues.map(|(queue_id, _)| queue_id)) {
             self.set_first(topic_id, queue_id, None);
@@ -448,7 +485,8 @@ impl State {
         self.topics.insert(topic.record.id, topic);
     }
 
-    /// Notes which message is the first of a queue.
+    /// Records the head of a queue and updates the retention indexes. `None` removes the queue from
+    /// those indexes.
     fn set_first(&mut self, topic_id: u32, queue_id: u32, first: Option<First>) {
         let Some(topic) = self.topics.get_mut(&topic_id) else { return };
         let retention_ms = topic.record.retention_ms;
@@ -459,17 +497,17 @@ impl State {
         if let Some(first) = first.filter(|_| queue.newest.is_none()) {
             queue.first = first;
             self.oldest.insert((first.enqueued_index, topic_id, queue_id));
-            // Lite topics go when they are idle.
+            // Lite topics expire when they are idle, not by per-topic retention.
             if retention_ms > 0 && !is_lite(queue_id) {
                 self.expiring.insert((first.expires_ms(retention_ms), topic_id, queue_id));
             }
         }
     }
 
-    /// A topic keeps its messages for another time from now on.
+    /// Changes the retention period of a topic.
     fn set_retention(&mut self, topic_id: u32, retention_ms: u64) {
         let queues = self.topics.get(&topic_id).map_or_else(Vec::new, |it| it.queues.clone());
-        // Their places depend on it.
+        // The keys in `expiring` depend on the retention period, so remove them before changing it.
         (0..).zip(&queues).for_each(|(queue_id, _)| self.set_first(topic_id, queue_id, None));
         if let Some(topic) = self.topics.get_mut(&topic_id) {
             Arc::make_mut(&mut topic.record).retention_ms = retention_ms;
@@ -480,7 +518,8 @@ impl State {
         }
     }
 
-    /// Brings queues in order that [`Self::expired`] has at this time. There may be very many all the time: each once.
+    /// Moves the queues that have expired by `time_ms` to `overdue`, so that [`Self::expired`]
+    /// yields them in ID order. Very many queues may stay expired, so each is sorted only once.
     fn note_expired(&mut self, time_ms: u64) {
         while let Some((expires_ms, topic_id, queue_id)) = self.expiring.first().copied()
             && expires_ms < time_ms
@@ -490,14 +529,15 @@ impl State {
         }
     }
 
-    /// Queues with a message that is older than their topic keeps it, and perhaps some others: (topic id, queue id).
+    /// Iterates over the queues that may contain a message older than their topic's retention
+    /// period, as (topic ID, queue ID). The result may include false positives.
     pub(crate) fn expired(&self, time_ms: u64) -> impl Iterator<Item = (u32, u32)> + '_ {
         let since = self.expiring.range(..(time_ms, 0, 0));
         let since = since.map(|(_, topic_id, queue_id)| (*topic_id, *queue_id));
         self.overdue.iter().copied().chain(since)
     }
 
-    /// Reads everything from the tables.
+    /// Loads the in-memory state from the state store.
     pub(crate) fn load(store: &StateStore) -> Self {
         let mut state = Self { next_topic_id: 1, next_group_id: 1, ..Self::default() };
         state.load_counters(store);
@@ -598,8 +638,8 @@ impl State {
         self.is_draining = store.get(&[table::COUNTERS, 4]).is_some_and(|value| value == [1]);
     }
 
-    /// Reads which messages the queues have. There may be very many short queues, of lite topics: those between two that
-    /// have a record are read one after the other.
+    /// Loads the bounds of all queues. Lite topics can create very many short queues, so the index
+    /// entries between two queues that have a queue record are read in one sequential scan.
     fn load_queues(&mut self, store: &StateStore) {
         let mut recorded = Vec::new();
         scan(store, table::QUEUE, |key, value| {
@@ -615,7 +655,8 @@ impl State {
         self.load_whole_queues(store, from, &[table::INDEX + 1]);
     }
 
-    /// Reads queues that have lost no message, in a range of the tables.
+    /// Loads the queues in a key range of the index table. These queues have no queue record,
+    /// because no message was ever removed from them.
     fn load_whole_queues(&mut self, store: &StateStore, mut from: Vec<u8>, to: &[u8]) {
         while from.as_slice() < to {
             let (mut last, mut count) = ((0, 0), 0);
@@ -637,16 +678,17 @@ impl State {
         }
     }
 
-    /// Reads a queue with this record: messages went from its front, or were taken out.
+    /// Loads a queue that has a queue record, because it was trimmed or had messages removed.
     fn load_queue(&mut self, store: &StateStore, ids: (u32, u32), recorded: Queue) {
         let queue = self.topics.get_mut(&ids.0).and_then(|topic| topic.queue_mut(ids.1));
         let Some(queue) = queue else { return };
         let newest = recorded.newest.or(queue.newest);
         *queue = Queue { max: recorded.min, newest, ..recorded };
-        // Before it lies only what was deleted.
+        // Start at `min`, because all earlier keys have been deleted.
         let from = keys::offset_key(table::INDEX, &[ids.0, ids.1], recorded.min);
         let end = keys::end_of(&keys::key(table::INDEX, &[ids.0, ids.1]));
-        // To find the first message of a compacted topic could take long: very many may have been taken out before it.
+        // Finding the first message of a compacted queue can be slow, because very many deleted
+        // keys may precede it.
         let mut has_first = newest.is_some();
         if !has_first {
             store.scan(&from, &end, |key, value| {
@@ -662,12 +704,13 @@ impl State {
         let Some(queue) = queue else { return };
         queue.max = queue.max.max(recorded.max);
         if !has_first && queue.min < queue.max {
-            // When all were taken out, the next message is not the first of an empty queue.
+            // All messages were removed, but `min < max`, so the next append will not set the head.
             self.set_first(ids.0, ids.1, Some(First::default()));
         }
     }
 
-    /// Notes a message of a queue that is being loaded. The first one comes first, and the last one last.
+    /// Extends a queue that is being loaded with one index entry. Callers must pass the queue's
+    /// first entry first and its last entry last.
     fn note_entry(&mut self, (topic_id, queue_id): (u32, u32), key: &[u8], value: &[u8]) {
         let Some(topic) = self.topics.get_mut(&topic_id) else { return };
         let Some(queue) = topic.queue_mut(queue_id) else { return };
@@ -688,19 +731,23 @@ impl State {
         self.kept_topic(topic_id).is_some_and(|topic| topic.queue(queue_id).is_some())
     }
 
-    /// Whether a moved index entry is gone when everything has gone that came into its queue before entry `before`.
+    /// Returns whether a requeued index entry no longer exists once all messages enqueued before
+    /// log index `before` are trimmed.
     fn is_gone(&self, moved: &Moved, before: u64) -> bool {
         moved.enqueued_index < before || !self.has_queue(moved.topic_id, moved.queue_id)
     }
 
-    /// Log index of the first record that a queue still has: before [`Self::trimmed_before`] only those of
-    /// index entries that were moved later. Reads the tables with the state locked: without the lock it could miss an
-    /// index entry that is moved meanwhile, in its old place and in its new one.
+    /// Returns the log index of the oldest record that a queue still references. It precedes
+    /// [`Self::trimmed_before`] only if a requeued index entry points to an older record.
+    ///
+    /// This reads the state store under the state lock. Without the lock, the scan could miss an
+    /// entry that is requeued concurrently, both at its old position and at its new one.
     pub(crate) fn needed_from(&self, store: &StateStore) -> u64 {
         let (mut needed, mut looked_at) = (self.trimmed_before, 0);
         moved_before(store, needed, |_, moved| {
             looked_at += 1;
-            // The next trim forgets those that are gone. When there are very many, their records stay until then.
+            // The next trim deletes stale entries. If there are too many to scan, keep their
+            // records in the log until then.
             let stays =
                 looked_at >= MOVED_LOOKED_AT_MAX || !self.is_gone(&moved, self.trimmed_before);
             if stays {
@@ -720,20 +767,20 @@ impl State {
         value
     }
 
-    /// The counters that every entry changes, as they lie in the tables.
+    /// Encodes the timestamp and the message counters, which every log entry updates.
     fn time_and_totals(&self) -> Vec<u8> {
         let totals = [self.messages_in, self.messages_out];
         let totals = totals.into_iter().flat_map(|it| [it.now, it.day_begins[0], it.day_begins[1]]);
         std::iter::once(self.time_ms).chain(totals).flat_map(u64::to_be_bytes).collect()
     }
 
-    /// The consumption of (group, topic), made if missing: then it has begun in no queue.
+    /// Returns the consumer state for (group ID, topic ID), creating it without cursors if absent.
     fn consumption(&mut self, ids: (u32, u32)) -> &mut Consumption {
         self.consumptions.get_or_insert(ids)
     }
 }
 
-/// The index entry at `offset` of a queue.
+/// Returns the index entry at `offset` in a queue.
 pub(crate) fn index_entry(
     store: &StateStore,
     topic_id: u32,
@@ -744,7 +791,7 @@ pub(crate) fn index_entry(
     store.get(&key).map(|value| IndexEntry::decode(&value))
 }
 
-/// Calls `visit` with each index entry in `from..to` (`to` exclusive) until it says `false`.
+/// Calls `visit` for each index entry in `from..to` until it returns `false`.
 pub(crate) fn index_entries(
     store: &StateStore,
     topic_id: u32,
@@ -758,7 +805,8 @@ pub(crate) fn index_entries(
     store.scan(&start, &end, |key, value| visit(keys::u64_at(key, 9), IndexEntry::decode(value)));
 }
 
-/// The first `count` offsets, from `from` on, of messages that are held behind another one of this message group.
+/// Returns up to `count` offsets, starting at `from`, of the messages that are blocked behind a
+/// deferred message of the given message group.
 pub(crate) fn held_behind(
     store: &StateStore,
     ids: (u32, u32),
@@ -776,7 +824,7 @@ pub(crate) fn held_behind(
     behind
 }
 
-/// The first index entry in `from..to` (`to` exclusive): messages may have been taken out.
+/// Returns the first index entry in `from..to`, skipping the offsets of removed messages.
 pub(crate) fn first_index_entry(
     store: &StateStore,
     topic_id: u32,
@@ -784,7 +832,8 @@ pub(crate) fn first_index_entry(
     from: u64,
     to: u64,
 ) -> Option<(u64, IndexEntry)> {
-    // Usually it is there, and a scan has to seek in every file of the tables.
+    // Try a point lookup first: it usually succeeds, and a scan must seek in every file of the
+    // store.
     let key = keys::offset_key(table::INDEX, &[topic_id, queue_id], from);
     if from < to
         && let Some(value) = store.get(&key)
@@ -799,8 +848,11 @@ pub(crate) fn first_index_entry(
     first
 }
 
-/// First offset of a queue whose message satisfies `wanted`, or its end. Messages that do not come
-/// before all that do, so this is a binary search. `first` finds the first index entry of a range.
+/// Binary-searches a queue for the first offset whose message satisfies `wanted`, and returns the
+/// end of the queue if there is none.
+///
+/// All non-matching messages must precede all matching ones. `first` returns the first index entry
+/// in an offset range.
 pub(crate) fn first_where(
     queue: Queue,
     first: impl Fn(u64, u64) -> Option<(u64, IndexEntry)>,
@@ -811,14 +863,15 @@ pub(crate) fn first_where(
         let middle = low + (high - low) / 2;
         match first(middle, high) {
             Some((offset, entry)) if !wanted(&entry) => low = offset + 1,
-            // None: taken out, or stored by the entry being applied and so not in the tables yet.
+            // A missing entry was either removed or appended by the log entry being applied, whose
+            // writes are not in the store yet.
             _ => high = middle,
         }
     }
     low
 }
 
-/// First offset of a queue whose message was stored at `timestamp_ms` or later.
+/// Returns the first offset in a queue whose message was stored at or after `timestamp_ms`.
 pub(crate) fn offset_at(
     store: &StateStore,
     topic_id: u32,
@@ -830,8 +883,8 @@ pub(crate) fn offset_at(
     first_where(queue, first, |entry| entry.stored_ms >= timestamp_ms)
 }
 
-/// Calls `visit` with the topic id, the transaction id and the record of each half message, of one
-/// topic or of all, until it says `false`.
+/// Calls `visit` with the topic ID, transaction ID and record of each half message until it returns
+/// `false`. A `topic_id` of `None` selects all topics.
 pub(crate) fn halves(
     store: &StateStore,
     topic_id: Option<u32>,
@@ -843,7 +896,8 @@ pub(crate) fn halves(
     });
 }
 
-/// Calls `visit` with each timer whose record lies in these entries, the oldest entry first, until it says `false`.
+/// Calls `visit`, in log order, for each timer whose message record is in the log index range
+/// `entries`, until it returns `false`.
 pub(crate) fn timers_in_log(
     store: &StateStore,
     entries: Range<u64>,
@@ -853,7 +907,7 @@ pub(crate) fn timers_in_log(
     store.scan(&key(entries.start), &key(entries.end), |key, _| visit(keys::timer_at(key, 13)));
 }
 
-/// The record of a timer, and where its message lies.
+/// Returns the record of a timer and the index entry of its message.
 pub(crate) fn timer(
     store: &StateStore,
     timer: &wire::Timer,
@@ -861,8 +915,8 @@ pub(crate) fn timer(
     store.get(&keys::timer_key(timer)).map(|value| timer_record(&value))
 }
 
-/// Calls `visit` with each timer that is due at `from_ms` or later, but not with those that never are, its record, and where
-/// its message lies, until it says `false`. The one that is due first comes first.
+/// Calls `visit`, in due time order, for each timer that is due at or after `from_ms`, until it
+/// returns `false`. Skips timers that never fire.
 pub(crate) fn timers_from(
     store: &StateStore,
     from_ms: u64,
@@ -871,7 +925,8 @@ pub(crate) fn timers_from(
     timers_from_timer(store, &wire::Timer { due_ms: from_ms, ..Default::default() }, visit);
 }
 
-/// The same from one timer on: very many may be due in the same millisecond.
+/// Like `timers_from`, but starts at a specific timer, because very many timers may be due in the
+/// same millisecond.
 pub(crate) fn timers_from_timer(
     store: &StateStore,
     from: &wire::Timer,
@@ -891,13 +946,14 @@ fn timer_record(value: &[u8]) -> (wire::TimerRecord, IndexEntry) {
     (record, entry)
 }
 
-/// An index entry whose record was stored before it came into its queue.
+/// A requeued index entry: its message record was written by an earlier log entry than the entry
+/// that enqueued it. This applies to delayed, transactional and dead-lettered messages.
 pub(crate) struct Moved {
     pub(crate) topic_id: u32,
     pub(crate) queue_id: u32,
-    /// Log index of the record.
+    /// The index of the log entry that contains the message record.
     pub(crate) log_index: u64,
-    /// Log index of the entry that put it into its queue.
+    /// The index of the log entry that enqueued the message.
     pub(crate) enqueued_index: u64,
 }
 
@@ -912,8 +968,8 @@ impl Moved {
     }
 }
 
-/// Calls `visit` with every moved index entry whose record lies in an entry before `log_index`, until
-/// it says `false`. Some may be gone, see [`State::is_gone`].
+/// Calls `visit` for each requeued index entry whose record precedes `log_index`, until it returns
+/// `false`. Some entries may be stale; see [`State::is_gone`].
 pub(crate) fn moved_before(
     store: &StateStore,
     log_index: u64,
@@ -923,7 +979,7 @@ pub(crate) fn moved_before(
     store.scan(&[table::MOVED], &end, |key, value| visit(key, Moved::of(key, value)));
 }
 
-/// Returns the first `count` records of the losses that the entry at `log_index` and later ones accepted.
+/// Returns up to `count` records of the data losses that were accepted at or after `log_index`.
 pub(crate) fn losses(store: &StateStore, log_index: u64, count: usize) -> Vec<wire::LossRecord> {
     let mut losses = Vec::new();
     store.scan(&keys::log_index_key(table::LOSS, log_index), &[table::LOSS + 1], |_, value| {
@@ -943,6 +999,6 @@ fn scan(store: &StateStore, table: u8, mut visit: impl FnMut(&[u8], &[u8])) {
 fn decode<M: Message + Default>(value: &[u8]) -> M {
     match M::decode(value) {
         Ok(message) => message,
-        Err(error) => panic!("a record of the state tables does not decode: {error}"),
+        Err(error) => panic!("failed to decode a state store record: {error}"),
     }
 }

@@ -1,10 +1,8 @@
-//! Small copies of what a consumer group may receive from a topic. The leader chooses among them without the lock of the
-//! state.
+//! Copies small parts of a consumer group's state, so that the leader's dispatcher can select
+//! messages for a receive request without holding the state lock.
 //!
-//! Each copy is of its own moment. A position is a queue id and an offset; what is known of the message there is a
-//! [`Candidate`].
-//!
-//! Not here: choosing (`lanes`).
+//! Each copy takes the lock separately, so two copies may reflect different states. A *position* is
+//! a (queue ID, offset) pair, and a [`Candidate`] describes the message at a position.
 
 use std::iter;
 
@@ -16,68 +14,71 @@ use super::IndexEntry;
 use super::Progress;
 use super::SharedState;
 
-/// Most candidates that are copied at once.
+/// The maximum number of candidates to copy per lock acquisition.
 const CANDIDATES_MAX: usize = 256;
 
-/// Makes the copies for one receive.
+/// Reads the state on behalf of one receive request.
 #[derive(Clone, Copy)]
 pub(crate) struct Receivable<'a> {
     pub(crate) state: &'a SharedState,
-    /// Of the group and the topic.
+    /// The group ID and the topic ID.
     pub(crate) ids: (u32, u32),
     pub(crate) now_ms: u64,
-    /// Of the group.
+    /// The consumer group's limit on delivery attempts.
     pub(crate) max_attempts: u32,
-    /// Messages that the receive takes at most.
+    /// The maximum number of messages that the request accepts.
     pub(crate) count: usize,
-    /// The receive keeps the order of message groups.
+    /// Whether the request must preserve the order within message groups.
     pub(crate) fifo: bool,
 }
 
-/// How far the group is in the topic.
+/// A snapshot of the consumer group's position in the topic.
 #[derive(Default)]
 pub(crate) struct Cursors {
-    /// By queue id.
+    /// The available messages of each queue, indexed by queue ID.
     pub(crate) queues: Vec<Cursor>,
-    /// See [`Consumption::reset_at`].
+    /// The log index of the last cursor reset; see [`Consumption::reset_at`].
     pub(crate) reset_at: u64,
     pub(crate) subscription_count: usize,
-    /// See [`Consumption::subscriptions_at`].
+    /// The log index of the last subscription change; see [`Consumption::subscriptions_at`].
     pub(crate) subscriptions_at: u64,
 }
 
-/// The new messages of a queue that the group may get now: `next_offset..max`.
+/// The offsets `next_offset..max` of the new messages in a queue that the group can receive now.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Cursor {
     pub(crate) next_offset: u64,
     pub(crate) max: u64,
-    /// No message was replaced or taken out.
+    /// Whether no message in the queue was replaced by compaction or individually removed.
     pub(crate) is_whole: bool,
 }
 
-/// A message in a queue, as the group has it.
+/// A message in a queue and its delivery status in the consumer group.
 #[derive(Clone, Copy)]
 pub(crate) struct Candidate {
     pub(crate) queue_id: u32,
     pub(crate) offset: u64,
     pub(crate) status: Status,
-    /// That of its delivery, 0 without one.
+    /// The message group hash recorded in the delivery, or 0 if there is no delivery.
     pub(crate) message_group_hash: u64,
-    /// Offset of the last message before it in its message group that is out or held back.
+    /// The offset of the nearest earlier message in the same message group that is in flight or
+    /// deferred.
     pub(crate) previous: Option<u64>,
-    /// `None`: only the tables can tell whether there is one.
+    /// The index entry, if it is cached or was already read. On `None`, the caller must consult the
+    /// state store.
     pub(crate) entry: Option<IndexEntry>,
 }
 
-/// Whether a message may be handed out.
+/// The delivery status of a message, which determines whether it can be delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Status {
-    /// It has no delivery: it is new, held behind another one, or consumed.
+    /// The message has no delivery: it is new, blocked behind a deferred message, or consumed.
     None,
+    /// The cursor has passed the message, but it has not been delivered yet.
     HeldBack,
-    /// A consumer has it, or it is on its way to the dead letters.
+    /// A consumer holds the message, or it is about to be dead-lettered.
     Out,
-    /// Its time has run out, and another delivery is to follow.
+    /// The invisible time has ended, and the message should be redelivered.
     CameBack,
 }
 
@@ -98,7 +99,8 @@ impl Candidate {
 }
 
 impl Receivable<'_> {
-    /// `None`: the group does not consume the topic, or one of them is gone.
+    /// Returns the group's cursors, or `None` if the group does not consume the topic or either has
+    /// been deleted.
     pub(crate) fn cursors(self) -> Option<Cursors> {
         let state = self.state.read();
         let (topic, own) = (state.topics.get(&self.ids.1)?, state.consumptions.get(&self.ids)?);
@@ -120,12 +122,13 @@ impl Receivable<'_> {
         self.copy(|own| own.subscriptions.clone())
     }
 
-    /// Figures of one queue. `None`: the group has not begun there.
+    /// Returns the result of `copy` on the cursor of a queue, or `None` if the group has not
+    /// started to consume the queue.
     pub(crate) fn of_queue<T>(self, queue_id: u32, copy: impl FnOnce(&Progress) -> T) -> Option<T> {
         self.copy(|own| own.progress(queue_id).map(copy))
     }
 
-    /// Positions of what went to a receive with this attempt id.
+    /// Returns the positions of the messages that were delivered to a request with this attempt ID.
     pub(crate) fn of_attempt(self, attempt_hash: u64) -> Vec<(u32, u64)> {
         if attempt_hash == 0 {
             return Vec::new();
@@ -133,7 +136,8 @@ impl Receivable<'_> {
         self.copy(|own| own.attempts.get(&attempt_hash).into_iter().flatten().copied().collect())
     }
 
-    /// Up to `count` messages whose time ran out, as (that time, queue id, offset): from `first` on, and then those before.
+    /// Returns up to `count` messages whose invisible time has ended, as (deadline, queue ID,
+    /// offset). The scan starts at `first` and wraps around.
     pub(crate) fn due(self, first: (u64, u32, u64), count: usize) -> Vec<(u64, u32, u64)> {
         let now = (self.now_ms + 1, 0, 0);
         let first = first.min(now);
@@ -143,7 +147,8 @@ impl Receivable<'_> {
         })
     }
 
-    /// Up to `count` positions of those of them that went out with one filter, in these queues.
+    /// Returns up to `count` positions in the given queues of messages that were received with this
+    /// filter and whose invisible time has ended.
     pub(crate) fn due_of_filter(
         self,
         filter_hash: u64,
@@ -160,13 +165,15 @@ impl Receivable<'_> {
         })
     }
 
-    /// Up to `count` messages that were held back and may go now, from a turn on: their turns and positions.
+    /// Returns up to `count` deferred messages that can now be delivered, as (sequence number,
+    /// position), starting at sequence number `turn`.
     pub(crate) fn ready(self, turn: u64, count: usize) -> Vec<(u64, (u32, u64))> {
         self.copy(|own| own.ready.since(turn).take(count).collect())
     }
 
-    /// Offsets of what is out or held back after a message in its message group, and whether messages of the queue are held
-    /// behind others. `None`: nothing of the message group is out or held back.
+    /// Returns the offsets of the in-flight or deferred messages that follow a message in its
+    /// message group, and whether the queue has blocked messages. Returns `None` if the message
+    /// group has no in-flight or deferred message.
     pub(crate) fn followers(
         self,
         (queue_id, offset): (u32, u64),
@@ -178,7 +185,8 @@ impl Receivable<'_> {
         })?
     }
 
-    /// One candidate for each position. They are copied when they are needed: at first as many as the receive takes.
+    /// Returns a candidate for each position. Candidates are copied lazily in growing batches,
+    /// starting at about the size of the request.
     pub(crate) fn candidates(
         self,
         positions: impl IntoIterator<Item = (u32, u64)>,
@@ -186,7 +194,7 @@ impl Receivable<'_> {
         self.candidates_with(positions.into_iter().map(|position| (position, None)))
     }
 
-    /// The same where some index entries were read.
+    /// Like `candidates`, but accepts index entries that the caller has already read.
     pub(crate) fn candidates_with(
         self,
         positions: impl Iterator<Item = ((u32, u64), Option<IndexEntry>)>,
@@ -226,7 +234,8 @@ impl Receivable<'_> {
         candidates.collect()
     }
 
-    /// What `copy` makes of the consumption; nothing if that is gone.
+    /// Runs a closure on the consumer state under the read lock. Returns the default value if the
+    /// state no longer exists.
     #[track_caller]
     fn copy<T: Default>(self, copy: impl FnOnce(&Consumption) -> T) -> T {
         self.state.read().consumptions.get(&self.ids).map(copy).unwrap_or_default()

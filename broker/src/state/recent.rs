@@ -1,6 +1,8 @@
-//! Index entries of the newest messages, in memory: consumers that keep up with a queue do not wait for the disk.
+//! An in-memory cache of the newest index entries, so that consumers at the tail of a queue do not
+//! wait for the disk.
 //!
-//! Not here: queues out of which messages were taken. Only the tables say what is left of them.
+//! The cache does not serve queues from which individual messages were removed, because only the
+//! state store records which messages remain.
 
 use std::collections::HashMap;
 use std::collections::VecDeque;
@@ -9,20 +11,21 @@ use std::fmt;
 use super::Topic;
 use super::keys::IndexEntry;
 
-/// Of all queues together; each takes about 150 bytes on every node.
+/// The capacity of the cache, across all queues. Each entry takes about 150 bytes on every node.
 const ENTRIES_MAX: usize = 16_384;
 
-/// Replicas may differ here: after a start there are none.
+/// A FIFO cache of index entries. It starts empty, so its contents may differ between replicas.
 #[derive(Default)]
 pub(crate) struct RecentIndex {
-    /// By topic id, queue id and offset.
+    /// The cached entries, by (topic ID, queue ID, offset).
     entries: HashMap<(u32, u32, u64), IndexEntry>,
-    /// Where they lie, the oldest first.
+    /// The keys of `entries`, oldest first.
     order: VecDeque<(u32, u32, u64)>,
 }
 
 impl RecentIndex {
-    /// Adds the index entry of a message that came into its queue now.
+    /// Caches the index entry of a newly enqueued message, and evicts the oldest entry if the cache
+    /// is full.
     pub(super) fn add(&mut self, place: (u32, u32, u64), entry: IndexEntry) {
         self.entries.insert(place, entry);
         self.order.push_back(place);
@@ -33,7 +36,7 @@ impl RecentIndex {
         }
     }
 
-    /// `None`: only the tables can tell whether there is one.
+    /// Returns a cached index entry. On `None`, the caller must consult the state store.
     pub(crate) fn get(&self, topic: &Topic, queue_id: u32, offset: u64) -> Option<IndexEntry> {
         let queue = topic.queue(queue_id)?;
         let is_there = queue.is_whole() && queue.min <= offset;
@@ -41,7 +44,7 @@ impl RecentIndex {
     }
 }
 
-/// What two replicas with the same state print is the same.
+/// Omits the contents, so that replicas with equal state produce equal output.
 impl fmt::Debug for RecentIndex {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("RecentIndex")

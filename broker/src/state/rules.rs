@@ -1,6 +1,7 @@
-//! Users and their policies, as in ACL 2.0 of RocketMQ, except that a policy that denies overrides all that allow.
+//! Users and their access policies. The model follows RocketMQ's ACL 2.0, except that a deny policy
+//! overrides all allow policies.
 //!
-//! Not here: who a caller is, and what its request needs (`service::access`).
+//! `service::access` authenticates callers and determines which permissions a request requires.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,21 +11,21 @@ use std::sync::Arc;
 use prost::Message;
 use raftmq_proto::raftmq as wire;
 
-/// Maximum number of users in a broker group.
+/// The maximum number of users in a broker group.
 const USERS_MAX: usize = 10_000;
-/// Maximum size of all their records, which each node keeps in memory.
+/// The maximum total size of all user records, which every node keeps in memory.
 const BYTES_MAX: usize = 16 << 20;
 
-/// Stands for all actions.
+/// The wildcard that matches every action.
 const ALL: &str = "All";
 const TYPES: [&str; 3] = ["Cluster", "Topic", "Group"];
 
-/// What can be done with a resource, in RocketMQ's words.
+/// An operation on a resource. The names match RocketMQ's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// Send.
+    /// Send messages.
     Pub,
-    /// Receive.
+    /// Receive messages.
     Sub,
     Create,
     Update,
@@ -52,17 +53,18 @@ impl Action {
     }
 }
 
-/// What a policy protects.
+/// A resource that policies protect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Resource<'a> {
     Cluster(&'a str),
     Topic(&'a str),
-    /// Every topic at once: a policy must allow all of them, and none may deny any.
+    /// All topics at once. Access requires a policy that allows every topic, and no policy that
+    /// denies any topic.
     AllTopics,
     Group(&'a str),
 }
 
-/// As policies name it.
+/// Formats the resource in policy syntax, such as `Topic:orders`.
 impl fmt::Display for Resource<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -74,7 +76,7 @@ impl fmt::Display for Resource<'_> {
     }
 }
 
-/// All users. Requests are checked against an immutable copy.
+/// All users and their policies. Requests are authorized against an immutable snapshot.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Rules {
     users: BTreeMap<Arc<str>, Arc<wire::UserRecord>>,
@@ -86,17 +88,17 @@ impl Rules {
         self.users.get(name)
     }
 
-    /// By name.
+    /// Iterates over the users in name order.
     pub(crate) fn users(&self) -> impl Iterator<Item = &Arc<wire::UserRecord>> {
         self.users.values()
     }
 
-    /// Whether somebody can create users and policies.
+    /// Returns whether an enabled super user exists, who can create users and policies.
     pub(crate) fn has_super_user(&self) -> bool {
         self.users().any(|user| user.is_super && !user.disabled)
     }
 
-    /// Returns whether there was room.
+    /// Inserts or replaces a user. Returns `false` if that would exceed `USERS_MAX` or `BYTES_MAX`.
     pub(super) fn put(&mut self, user: wire::UserRecord) -> bool {
         let before = self.users.get(&*user.name).map_or(0, |user| user.encoded_len());
         let bytes = self.bytes - before + user.encoded_len();
@@ -108,7 +110,7 @@ impl Rules {
         true
     }
 
-    /// Returns whether there was such a user.
+    /// Removes a user and returns whether it existed.
     pub(super) fn remove(&mut self, name: &str) -> bool {
         let removed = self.users.remove(name);
         self.bytes -= removed.as_ref().map_or(0, |user| user.encoded_len());
@@ -116,7 +118,8 @@ impl Rules {
     }
 }
 
-/// Whether a user may do at least one of these things with a resource, from this address.
+/// Returns whether `user` may perform at least one of `actions` on `resource` from the given source
+/// address.
 pub(crate) fn may(
     user: &wire::UserRecord,
     actions: &[Action],
@@ -143,8 +146,9 @@ pub(crate) fn may(
     actions.iter().any(may)
 }
 
-/// Whether the policies of a user let it send to a topic. Its address is not known, so policies for certain networks count in
-/// its favor: those that allow apply, those that deny do not.
+/// Returns whether a user's policies allow sending to `topic`. The source address is unknown, so
+/// policies restricted to certain networks are resolved in the user's favor: allow policies apply
+/// and deny policies do not.
 pub fn may_send(user: &wire::User, topic: &str) -> bool {
     let counted = user.policies.iter().filter(|it| !it.deny || it.source_ips.is_empty());
     let policies = counted.map(|it| wire::Policy { source_ips: Vec::new(), ..it.clone() });
@@ -160,7 +164,7 @@ pub fn may_send(user: &wire::User, topic: &str) -> bool {
     may(&user, &[action], resource, IpAddr::from([0_u8; 4]))
 }
 
-/// Whether a policy for `pattern` is one for `resource`.
+/// Returns whether `resource` matches `pattern`, which may end in the wildcard `*`.
 fn covers(pattern: &str, resource: &str) -> bool {
     match pattern.strip_suffix('*') {
         Some(prefix) => resource.starts_with(prefix),
@@ -168,7 +172,7 @@ fn covers(pattern: &str, resource: &str) -> bool {
     }
 }
 
-/// Whether an address belongs to a network, which may be a single address.
+/// Returns whether `address` is in `network`, which is a CIDR block or a single address.
 fn has(network: &str, address: IpAddr) -> bool {
     let Some((first, bits)) = parse_network(network) else { return false };
     match (first, address.to_canonical()) {
@@ -184,11 +188,12 @@ fn has(network: &str, address: IpAddr) -> bool {
     }
 }
 
-/// The address of a network and the length of its prefix in bits.
+/// Parses a CIDR block or a single address into the address and the prefix length in bits.
 fn parse_network(text: &str) -> Option<(IpAddr, u32)> {
     let (address, bits) = text.split_once('/').map_or((text, None), |(it, bits)| (it, Some(bits)));
     let address: IpAddr = address.parse().ok()?;
-    // An IPv4 address written as IPv6 would match nobody, and a policy that denies would let everybody in.
+    // Reject IPv4-mapped IPv6 addresses. They would never match, so a deny policy would have no
+    // effect.
     if address.to_canonical() != address {
         return None;
     }
@@ -197,32 +202,38 @@ fn parse_network(text: &str) -> Option<(IpAddr, u32)> {
     (bits <= width).then_some((address, bits))
 }
 
-/// Validates a policy. In the result, types and actions are spelled as in RocketMQ.
+/// Validates a policy and normalizes its resource type and actions to RocketMQ's spelling.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Returns a message for the user if the policy has no actions, has an invalid action, resource or
+/// network, or names a retry or dead-letter topic.
 pub(crate) fn checked(policy: wire::Policy) -> Result<wire::Policy, String> {
     let action = |text: String| {
         let mut names = Action::EACH.iter().map(|it| it.name()).chain([ALL]);
         let known = names.find(|name| name.eq_ignore_ascii_case(&text));
         let known = known.ok_or_else(|| {
-            format!("{text:?} is not an action; there are All, Pub, Sub, Create, Update, Delete, Get and List")
+            format!(
+                "invalid action {text:?}: expected All, Pub, Sub, Create, Update, Delete, Get \
+                 or List"
+            )
         });
         known.map(str::to_owned)
     };
     if policy.actions.is_empty() {
-        return Err("a policy needs an action".to_owned());
+        return Err("a policy must have at least one action".to_owned());
     }
     let resource = checked_resource(&policy.resource)?;
     let prefixes = ["Topic:%RETRY%", "Topic:%DLQ%"];
     if let Some(group) = prefixes.iter().find_map(|prefix| resource.strip_prefix(prefix)) {
         return Err(format!(
-            "retries and dead letters belong to their consumer group: write Group:{group} instead of {resource}"
+            "retry and dead-letter topics are authorized through their consumer group; \
+             use Group:{group} instead of {resource}"
         ));
     }
     if let Some(wrong) = policy.source_ips.iter().find(|it| parse_network(it).is_none()) {
         return Err(format!(
-            "{wrong:?} is not an address or network; write 10.1.2.3 or 10.0.0.0/8"
+            "invalid source address {wrong:?}: expected an IP address or a CIDR block, \
+             such as 10.1.2.3 or 10.0.0.0/8"
         ));
     }
     Ok(wire::Policy {
@@ -232,7 +243,7 @@ pub(crate) fn checked(policy: wire::Policy) -> Result<wire::Policy, String> {
     })
 }
 
-/// A resource as policies name it; see [`checked`].
+/// Validates a resource pattern and normalizes the spelling of its type; see [`checked`].
 pub(crate) fn checked_resource(text: &str) -> Result<String, String> {
     let (of_type, name) = text.split_once(':').unwrap_or((text, ""));
     let known = TYPES.iter().find(|it| it.eq_ignore_ascii_case(of_type));
@@ -244,7 +255,8 @@ pub(crate) fn checked_resource(text: &str) -> Result<String, String> {
             Ok(format!("{of_type}:{name}"))
         }
         _ => Err(format!(
-            "{text:?} is not a resource; write Topic:NAME, Group:NAME or Cluster:NAME, with * at the end of a prefix, or *"
+            "invalid resource {text:?}: expected Topic:NAME, Group:NAME, Cluster:NAME or *; \
+             end NAME with * to match a prefix"
         )),
     }
 }
@@ -323,7 +335,7 @@ mod tests {
         let policies = [policy("*", &["All"], &networks, false)];
         let from = |address| may_from(&policies, Action::Get, "a", address);
         assert!(from("10.255.0.1") && from("192.168.1.7") && from("2001:db8::1"));
-        assert!(from("::ffff:10.0.0.1"), "an IPv4 address on a port for both");
+        assert!(from("::ffff:10.0.0.1"), "IPv4 clients of a dual-stack listener must match");
         assert!(!from("11.0.0.1") && !from("192.168.1.8") && !from("2001:db9::1") && !from("::1"));
         for everywhere in ["0.0.0.0/0", "::/0"] {
             let policies = [policy("*", &["All"], &[everywhere], false)];

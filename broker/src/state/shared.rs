@@ -1,8 +1,8 @@
-//! The read-write lock around the state, and how long it is held.
+//! The read-write lock around the state, with monitoring of its hold times.
 //!
-//! `apply` needs the write lock: a reader that holds the lock for long blocks `apply`, and with it the whole broker
-//! group. So readers go through large collections in steps (`StateGuard::step`), release the lock in between, and read
-//! the tables without it.
+//! The applier needs the write lock, so a slow reader stalls the whole broker group. Readers
+//! therefore iterate over large collections in short steps (`StateGuard::step`), release the lock
+//! between steps, and read the state store without the lock.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -23,50 +23,53 @@ use raftmq_proto::raftmq as wire;
 use super::State;
 use super::Topic;
 
-/// Only locks that were held for this long are recorded: there are very many shorter ones.
+/// The minimum hold time that is recorded in the histogram. Shorter holds are too frequent.
 const RECORDED_FROM: Duration = Duration::from_millis(1);
-/// After this time a reader with more to do releases the lock.
+/// The time after which a reader with more work releases the lock.
 const STEP: Duration = Duration::from_micros(500);
-/// A debug build reports readers that use more CPU time than this while they hold the lock.
+/// The CPU time above which a debug build reports a reader that holds the lock.
 const READ_MAX: Duration = Duration::from_millis(10);
-/// The same for writers. `apply` takes about 15 times as long without optimization: this is 10 ms in a release build.
+/// The CPU time above which a debug build reports a writer. Applying is about 15 times slower
+/// without optimization, so this corresponds to 10 ms in a release build.
 const WRITE_MAX: Duration = READ_MAX.saturating_mul(15);
 
-/// Readers in this process that held the lock for too long: where in the code, and their CPU time.
+/// The source location and CPU time of each reader in this process that held the lock for too long.
 #[cfg(test)]
 pub(crate) static LONG_READS: raftmq_env::sync::Mutex<Vec<String>> =
     raftmq_env::sync::Mutex::new(Vec::new());
 
-/// The state behind its lock: `apply` writes, everybody else reads.
+/// The state behind a read-write lock. The applier is the only writer.
 #[derive(Debug, Default)]
 pub struct SharedState {
     lock: RwLock<State>,
-    /// How often a writer held the lock for too long, in a debug build. Not one count for the process: some tests build
-    /// their state with huge entries.
+    /// The number of times that a writer held the lock for too long, in debug builds. It is counted
+    /// per instance, because some tests build their state with huge entries.
     pub(crate) long_write_count: Arc<AtomicU64>,
 }
 
 impl SharedState {
-    /// Locks the state for reading. Waits while `apply` writes.
+    /// Locks the state for reading. Blocks while the applier holds the write lock.
     #[track_caller]
     pub fn read(&self) -> StateGuard<RwLockReadGuard<'_, State>> {
         StateGuard::new(self.lock.read(), None)
     }
 
-    /// Locks the state for writing. Waits for all readers. Only for `apply`.
+    /// Locks the state for writing, blocking until all readers are done. Only the applier may call
+    /// this.
     #[track_caller]
     pub fn write(&self) -> StateGuard<RwLockWriteGuard<'_, State>> {
         StateGuard::new(self.lock.write(), Some(self.long_write_count.clone()))
     }
 
-    /// Collects what `find` returns for each topic, in the order of their ids. Releases the lock in between: changes
-    /// made meanwhile may be seen or not.
+    /// Collects the results of `find` for all topics, in ID order. The lock is released
+    /// periodically, so concurrent changes may or may not be visible.
     #[track_caller]
     pub(crate) fn in_topics<T>(&self, find: impl FnMut(&Topic) -> Option<T>) -> Vec<T> {
         self.in_steps(|state| &state.topics, find)
     }
 
-    /// The same for consumer groups.
+    /// Collects the results of `find` for all consumer groups, in ID order. The lock is released
+    /// periodically.
     #[track_caller]
     pub(crate) fn in_groups<T>(&self, find: impl Fn(&wire::GroupRecord) -> T) -> Vec<T> {
         self.in_steps(|state| &state.groups, |group| Some(find(group)))
@@ -91,7 +94,7 @@ impl SharedState {
         }
     }
 
-    /// Collects what `find` returns for each of these things. Releases the lock in between.
+    /// Concatenates the results of `find` for all `things`. The lock is released periodically.
     #[track_caller]
     pub(crate) fn find_all<T, F: IntoIterator>(
         &self,
@@ -107,7 +110,7 @@ impl SharedState {
         }
     }
 
-    /// Ids of each consumer group and a topic from which it consumes. Releases the lock in between.
+    /// Returns the (group ID, topic ID) of every consumer state. The lock is released periodically.
     #[track_caller]
     pub(crate) fn consumed(&self) -> Vec<(u32, u32)> {
         let topic_ids = self.in_topics(|topic| Some(topic.record.id));
@@ -117,14 +120,14 @@ impl SharedState {
     }
 }
 
-/// The locked state. Notes how long the lock is held.
+/// A lock guard for the state that measures how long the lock is held.
 pub struct StateGuard<G> {
     guard: G,
     since: Instant,
     by: &'static Location<'static>,
-    /// CPU time of this thread when it took the lock, where that is checked.
+    /// The thread's CPU time when it acquired the lock. Only measured in debug builds.
     worked: Option<Duration>,
-    /// `None` for a reader.
+    /// The counter of slow writers, or `None` if this is a read guard.
     long_write_count: Option<Arc<AtomicU64>>,
 }
 
@@ -135,13 +138,14 @@ impl<G> StateGuard<G> {
         Self { guard, since: Instant::now(), by: Location::caller(), worked, long_write_count }
     }
 
-    /// Whether the reader should release the lock now and do the rest in another step. To be asked after each item, so
-    /// that every step makes progress.
+    /// Returns whether the reader should release the lock and continue in another step. Call this
+    /// after each item, so that every step makes progress.
     pub(crate) fn is_enough(&self) -> bool {
         self.since.elapsed() >= STEP
     }
 
-    /// Calls `look` with one item after the other, until the lock should be released. Returns whether these were all.
+    /// Calls `look` for each item until the lock should be released. Returns `true` if it reached
+    /// the end of the iterator.
     pub(crate) fn step<T>(&self, things: impl Iterator<Item = T>, mut look: impl FnMut(T)) -> bool {
         for thing in things {
             look(thing);
@@ -178,11 +182,19 @@ impl<G> Drop for StateGuard<G> {
         let worked = time::of_thread().saturating_sub(before);
         match &self.long_write_count {
             Some(count) if worked > WRITE_MAX => {
-                tracing::error!(by = %self.by, ?worked, "a writer held the state lock for too long");
+                tracing::error!(
+                    caller = %self.by,
+                    cpu_time = ?worked,
+                    "a writer held the state lock for too long"
+                );
                 count.fetch_add(1, Ordering::Relaxed);
             }
             None if worked > READ_MAX => {
-                tracing::error!(by = %self.by, ?worked, "a reader held the state lock for too long");
+                tracing::error!(
+                    caller = %self.by,
+                    cpu_time = ?worked,
+                    "a reader held the state lock for too long"
+                );
                 #[cfg(test)]
                 LONG_READS.lock().push(format!("{}: {worked:?}", self.by));
             }

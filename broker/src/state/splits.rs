@@ -1,8 +1,8 @@
-//! How a FIFO or compacted topic gets more queues and keeps the order of its message groups.
+//! Adds queues to a FIFO or compacted topic while preserving the order within each message group.
 //!
-//! Each new queue takes half of the message groups of one older queue, its parent (linear hashing). The topic records where
-//! the parent ended at that moment. A consumer group that keeps order reads the new queue only after it has consumed the
-//! parent up to there.
+//! Each new queue takes over half of the message groups of one older queue, its parent (linear
+//! hashing). The topic records the parent's end offset at the time of the split. An ordered
+//! consumer group reads the new queue only after it has consumed the parent up to that offset.
 
 use std::iter;
 
@@ -11,12 +11,12 @@ use raftmq_proto::raftmq as wire;
 use super::Consumption;
 use super::Topic;
 
-/// The queues of a topic that take message groups.
+/// The linear hashing layout that maps message groups to the queues of a topic.
 #[derive(Clone, Copy)]
 pub(crate) struct Splits<'a> {
-    /// Queues that the topic was created with. They have no parent.
+    /// The number of queues that the topic was created with. These queues have no parent.
     first_count: u32,
-    /// For each further queue, where its parent ended.
+    /// For each added queue, the end offset of its parent at the time of the split.
     offsets: &'a [u64],
 }
 
@@ -33,7 +33,7 @@ impl<'a> Splits<'a> {
         self.first_count + self.offsets.len() as u32
     }
 
-    /// The queue of the message group with this hash.
+    /// Returns the ID of the queue for the message group with this hash.
     pub(crate) fn queue(self, hash: u64) -> u32 {
         let count = self.queue_count();
         let size = self.round(count);
@@ -43,12 +43,13 @@ impl<'a> Splits<'a> {
         }
     }
 
-    /// The queue from which this one takes its message groups.
+    /// Returns the queue from which `queue_id` was split, or `None` for an initial queue.
     pub(crate) fn parent(self, queue_id: u32) -> Option<u32> {
         (queue_id >= self.first_count).then(|| queue_id - self.round(queue_id))
     }
 
-    /// Whether a new queue waits for the message at this offset.
+    /// Returns whether the message at this offset must be consumed before a child queue can be
+    /// read.
     pub(crate) fn is_awaited(self, queue_id: u32, offset: u64) -> bool {
         if self.offsets.is_empty() {
             return false;
@@ -59,24 +60,26 @@ impl<'a> Splits<'a> {
         children.map_while(|child| self.offset(child)).any(|end| offset < end)
     }
 
-    /// Where the parent ended when this queue was split from it.
+    /// Returns the end offset of the parent at the time when `queue_id` was split from it.
     fn offset(self, queue_id: u32) -> Option<u64> {
         self.offsets.get(queue_id.checked_sub(self.first_count)? as usize).copied()
     }
 
-    /// The first count, doubled as often as that stays within `count`, which is no less than it.
+    /// Returns the largest `first_count * 2^n` that does not exceed `count`, which must be at least
+    /// `first_count`.
     fn round(self, count: u32) -> u32 {
         self.first_count << (count / self.first_count).ilog2()
     }
 }
 
 impl Topic {
-    /// Whether a consumer group has yet to consume earlier messages of the message groups of this queue, in other queues.
+    /// Returns whether a consumer group must first consume earlier messages of this queue's message
+    /// groups in an ancestor queue.
     pub(crate) fn waits_for_parent(&self, own: Option<&Consumption>, queue_id: u32) -> bool {
         let splits = Splits::of(&self.record);
         let split = |child| Some((splits.offset(child)?, splits.parent(child)?));
         iter::successors(split(queue_id), |(_, parent)| split(*parent)).any(|(end, parent)| {
-            let consumed = own.and_then(|it| it.progress(parent)).map(|it| it.commit_offset());
+            let consumed = own.and_then(|state| state.progress(parent)).map(|cursor| cursor.commit_offset());
             consumed.unwrap_or(0).max(self.queues[parent as usize].min) < end
         })
     }

@@ -1,18 +1,18 @@
-//! Message counters: the total since the broker group was created, and what it was when the last two days began.
+//! Cumulative message counters, with their values at the start of today and yesterday.
 
 const DAY_MS: u64 = 24 * 3_600_000;
 
-/// A counter of messages, which only grows.
+/// A monotonic count of messages since the broker group was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Total {
-    /// Its value now.
+    /// The current value.
     pub now: u64,
-    /// Its value when yesterday began, and when today began (UTC).
+    /// The values at the start of yesterday and at the start of today (UTC), in that order.
     pub day_begins: [u64; 2],
 }
 
 impl Total {
-    /// The counter as of `now_ms`, if nothing was counted since `then_ms`.
+    /// Returns the counter as of `now_ms`, assuming that nothing was counted since `then_ms`.
     pub(super) fn at(mut self, then_ms: u64, now_ms: u64) -> Self {
         let days = (now_ms / DAY_MS).saturating_sub(then_ms / DAY_MS);
         for _ in 0..days.min(2) {

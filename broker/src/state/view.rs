@@ -1,6 +1,6 @@
-//! What the state holds, for tests and tools that compare it.
+//! Read-only dumps of the state, for tests and tools that compare states.
 //!
-//! Not here: anything that serves clients; reading everything is slow.
+//! These methods read whole tables and are too slow for serving clients.
 
 use std::collections::BTreeMap;
 
@@ -13,119 +13,122 @@ use super::keys;
 use super::keys::IndexEntry;
 use super::keys::table;
 
-/// A look at the state, in memory and in the tables.
+/// A read-only view of both the in-memory state and the state store.
 #[derive(Clone, Copy)]
 pub struct View<'a> {
     state: &'a State,
     store: &'a StateStore,
 }
 
-/// A queue and what can be read in it.
+/// The bounds and messages of a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueView {
-    /// First offset that may have a message.
+    /// The first offset that may hold a message.
     pub min: u64,
-    /// The offset of the next message.
+    /// The offset that the next message will get.
     pub max: u64,
-    /// The messages by offset, in order.
+    /// The offset and index entry of each message, in offset order.
     pub messages: Vec<(u64, IndexEntry)>,
 }
 
-/// A lite topic.
+/// A lite topic and its messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LiteView {
-    /// Its queue id.
+    /// The ID of the queue that backs the lite topic.
     pub queue_id: u32,
-    /// What it is called.
+    /// The name of the lite topic.
     pub name: String,
-    /// When it was made or last sent to.
+    /// The time of its creation or last message, as Unix time in milliseconds.
     pub touched_ms: u64,
-    /// Its messages.
+    /// The contents of the backing queue.
     pub queue: QueueView,
 }
 
-/// How far a group is in one queue.
+/// The position of a consumer group in one queue.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ProgressView {
-    /// Next offset that was neither handed out nor held back.
+    /// The first offset that has been neither delivered nor deferred.
     pub next_offset: u64,
-    /// Every offset below this one is consumed.
+    /// The offset below which all messages are consumed.
     pub commit_offset: u64,
-    /// What is out or held back, by offset, in order.
+    /// The in-flight and deferred messages, in offset order.
     pub inflight: Vec<(u64, wire::InflightRecord)>,
 }
 
-/// How far a group is in a topic.
+/// The state of a consumer group in one topic.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ConsumptionView {
-    /// By queue id, as far as the group has begun to consume them.
+    /// The cursors of the regular queues that the group has started to consume, by queue ID.
     pub queues: Vec<(u32, ProgressView)>,
-    /// What was handed out, by (when it becomes visible, queue id, offset).
+    /// The in-flight messages, as sorted (end of invisible time, queue ID, offset) tuples.
     pub due: Vec<(u64, u32, u64)>,
-    /// What was held back and may be handed out now: (queue id, offset).
+    /// The deferred messages that can now be delivered, as (queue ID, offset).
     pub ready: Vec<(u32, u64)>,
-    /// What can be read again: (hash of the attempt id, queue id, offset).
+    /// The messages that a retried receive request can read again, as (attempt ID hash, queue ID,
+    /// offset).
     pub attempts: Vec<(u64, u32, u64)>,
-    /// With which filters members receive.
+    /// The filters that members of the group use.
     pub subscriptions: Vec<wire::Subscription>,
-    /// Which client has a queue for itself, by queue id.
+    /// The exclusive queue locks held by clients, by queue ID.
     pub locks: Vec<(u32, wire::LockRecord)>,
-    /// How far the group is in lite topics, by queue id.
+    /// The group's cursors in lite topics, by queue ID.
     pub lite: Vec<(u32, ProgressView)>,
-    /// Which client subscribes to which lite topics, by queue id.
+    /// The ID of each subscribed client, with the queue IDs of its lite topics.
     pub lite_members: Vec<(String, Vec<u32>)>,
 }
 
 impl State {
-    /// A look at this state, whose tables are `store`.
+    /// Returns a view of this state and of `store`, which must be its state store.
     pub fn view<'a>(&'a self, store: &'a StateStore) -> View<'a> {
         View { state: self, store }
     }
 }
 
 impl View<'_> {
-    /// Leader's time of the last entry.
+    /// Returns the leader's timestamp in the last applied entry, as Unix time in milliseconds.
     pub fn time_ms(&self) -> u64 {
         self.state.time_ms
     }
 
-    /// Retention has deleted everything that came into its queue before this log index.
+    /// Returns the log index before which retention has deleted all enqueued messages.
     pub fn trimmed_before(&self) -> u64 {
         self.state.trimmed_before
     }
 
-    /// The first log index of which a record is still in a queue, as far as retention has deleted them.
+    /// Returns the first log index that retention must keep, because a queue may still reference a
+    /// record in it.
     pub fn needed_from(&self) -> u64 {
         self.state.needed_from(self.store)
     }
 
-    /// No timer is due before this time; `u64::MAX` without one.
+    /// Returns a lower bound on the due time of the next timer, or `u64::MAX` if there are no
+    /// timers.
     pub fn next_due_ms(&self) -> u64 {
         self.state.next_due_ms
     }
 
-    /// The topics, by id.
+    /// Returns all topics, ordered by ID.
     pub fn topics(&self) -> Vec<wire::TopicRecord> {
         self.state.topics.values().map(|topic| (*topic.record).clone()).collect()
     }
 
-    /// The consumer groups, by id.
+    /// Returns all consumer groups, ordered by ID.
     pub fn groups(&self) -> Vec<wire::GroupRecord> {
         self.state.groups.values().cloned().collect()
     }
 
-    /// The users with their policies, by name.
+    /// Returns all users with their policies, ordered by name.
     pub fn users(&self) -> Vec<wire::UserRecord> {
         self.state.rules.users().map(|user| (**user).clone()).collect()
     }
 
-    /// The queues of a topic, by id.
+    /// Returns the regular queues of a topic, ordered by ID.
     pub fn queues(&self, topic_id: u32) -> Vec<QueueView> {
         let queues = self.state.topics.get(&topic_id).map_or(&[][..], |topic| &topic.queues);
         (0..).zip(queues).map(|(queue_id, queue)| self.queue(topic_id, queue_id, *queue)).collect()
     }
 
-    /// The lite topics of a topic, by queue id.
+    /// Returns the lite topics of a topic, ordered by queue ID.
     pub fn lite_topics(&self, topic_id: u32) -> Vec<LiteView> {
         let Some(topic) = self.state.topics.get(&topic_id) else { return Vec::new() };
         let view = |(queue_id, lite): (u32, &super::lite::LiteTopic)| LiteView {
@@ -146,7 +149,8 @@ impl View<'_> {
         QueueView { min, max, messages }
     }
 
-    /// How far each group is in each topic it consumes, by (group id, topic id).
+    /// Returns the state of each consumer group in each topic that it consumes, ordered by (group
+    /// ID, topic ID).
     pub fn consumptions(&self) -> Vec<((u32, u32), ConsumptionView)> {
         let view = |ids: (u32, u32), consumption: &super::Consumption| ConsumptionView {
             queues: self.progress(ids, &consumption.queues),
@@ -196,7 +200,7 @@ impl View<'_> {
         queues.iter().map(view).collect()
     }
 
-    /// What is to happen at a time, in the order in which it will, and where its message lies.
+    /// Returns all timers in firing order, each with its record and the index entry of its message.
     pub fn timers(&self) -> Vec<(wire::Timer, wire::TimerRecord, IndexEntry)> {
         let mut timers = Vec::new();
         super::scan(self.store, table::TIMER, |key, value| {
@@ -207,7 +211,7 @@ impl View<'_> {
         timers
     }
 
-    /// Half messages: topic id, transaction id, record, and where the message lies.
+    /// Returns all half messages as (topic ID, transaction ID, record, index entry).
     pub fn halves(&self) -> Vec<(u32, Vec<u8>, wire::HalfRecord, IndexEntry)> {
         let mut halves = Vec::new();
         super::halves(self.store, None, |topic_id, transaction_id, record| {
@@ -218,7 +222,8 @@ impl View<'_> {
         halves
     }
 
-    /// Records of timers that lie before `log_index`, as retention finds them: the oldest first.
+    /// Returns the timers whose message records precede `log_index`, in the order in which
+    /// retention finds them: oldest record first.
     pub fn timers_in_log_before(&self, log_index: u64) -> Vec<wire::Timer> {
         let mut timers = Vec::new();
         super::timers_in_log(self.store, 0..log_index, |timer| {

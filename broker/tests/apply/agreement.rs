@@ -1,4 +1,5 @@
-//! The state machine against random commands: replicas agree whatever happens between entries.
+//! Determinism and deduplication under random commands: replicas stay identical, whether or not
+//! they restart between log entries.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -18,7 +19,7 @@ use raftmq_proto::v2::TransactionResolution;
 use crate::replica::Replica;
 use crate::replica::commands as simple;
 
-/// Few cases: each opens two databases.
+/// Returns a configuration with few cases, because each case opens two databases.
 fn config() -> ProptestConfig {
     let regressions = FileFailurePersistence::WithSource("regressions");
     ProptestConfig {
@@ -29,7 +30,7 @@ fn config() -> ProptestConfig {
 }
 
 fn receipt() -> impl Strategy<Value = wire::Receipt> {
-    // Small numbers, so that most of them mean something.
+    // The ranges are small, so that most receipts refer to something that exists.
     (1..3u32, 1..4u32, queue_id(), 0..12u64, 0..40u64).prop_map(
         |(group_id, topic_id, queue_id, offset, entry)| wire::Receipt {
             group_id,
@@ -41,7 +42,7 @@ fn receipt() -> impl Strategy<Value = wire::Receipt> {
     )
 }
 
-/// Of an ordinary queue, or of a lite topic.
+/// Generates the ID of an ordinary queue or of a lite topic.
 fn queue_id() -> impl Strategy<Value = u32> {
     prop_oneof![3 => 0..2u32, 2 => LITE_QUEUES_FROM..LITE_QUEUES_FROM + 3]
 }
@@ -153,7 +154,7 @@ pub fn commands() -> impl Strategy<Value = Command> {
         1 => (0..8u64).prop_map(simple::reset),
         1 => (name(), 0..20u64).prop_map(|(name, replaces)| simple::user(&name, replaces)),
         1 => name().prop_map(|name| Command::DeleteUser(wire::DeleteUser { name })),
-        // As other broker groups tell it.
+        // Versioned metadata changes, as received from other broker groups.
         3 => (name(), 0..5, prop::array::uniform3(0..4usize)).prop_map(|(name, kind, picks)| {
             let command = match kind {
                 0 => simple::topic(&name, 2),
@@ -184,7 +185,7 @@ pub fn commands() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// What is in memory and was loaded from the tables.
+/// Returns the in-memory state that a restart must reload from the state store.
 fn seen(replica: &Replica) -> impl PartialEq + std::fmt::Debug + use<> {
     let state = replica.state.read();
     let view = state.view(&replica.store);
@@ -195,7 +196,7 @@ fn seen(replica: &Replica) -> impl PartialEq + std::fmt::Debug + use<> {
     (view.time_ms(), totals, named, view.consumptions(), queues, lite)
 }
 
-/// A replica that still has in its memory what was in flight until a reset.
+/// Returns a replica whose memory still holds in-flight records from before an offset reset.
 fn after_a_reset() -> Replica {
     const MANY: u64 = 3_000;
     let mut replica = Replica::new();
@@ -252,13 +253,14 @@ proptest! {
         for _ in 0..5 {
             steady.apply(time_ms, &[simple::trim(0)]);
         }
-        // Once that memory is freed, the state is the one that a restart loads from the tables.
+        // Once the trims have freed the stale in-flight records, the state equals the state that a
+        // restart loads from the store.
         let before = seen(&steady);
         steady.reload();
         prop_assert_eq!(before, seen(&steady));
     }
 
-    /// Against a model of one queue: each message id is stored once, at its own offset, in order.
+    /// Each message ID is stored once, at a unique offset, in send order.
     #[test]
     fn each_message_id_has_one_place(ids in prop::collection::vec(0..40u32, 1..80)) {
         let mut replica = Replica::new();
@@ -291,15 +293,15 @@ fn a_message_id_is_forgotten_after_the_window() {
         other => panic!("{other:?}"),
     };
     let window = raftmq_broker::state::DEDUP_WINDOW_MS;
-    // Over the border between two hours, where the ids lie in two buckets.
+    // The window spans an hour boundary, so the lookup covers two hour buckets.
     let start = 3_600_000 - window / 2;
     assert_eq!(send(start), 0);
     assert_eq!(send(start + window), 0, "still within the window");
-    assert_eq!(send(start + window + 1), 1, "stored anew");
+    assert_eq!(send(start + window + 1), 1, "stored again after the window");
 }
 
-/// The beginning of a new group was only in memory, so that a replica that restarted before a trim
-/// wrote something else than one that did not.
+/// Regression test: the start offsets of a new consumer group were kept only in memory, so a
+/// replica that restarted before a trim diverged from one that did not.
 #[test]
 fn the_beginning_of_a_group_survives_a_restart_before_a_trim() {
     let (mut steady, mut restarting) = (Replica::new(), Replica::new());

@@ -1,4 +1,4 @@
-//! Compacted topics have the newest message of each key, whatever retention deletes.
+//! A compacted topic keeps the newest message of each key, regardless of retention.
 
 use std::collections::BTreeMap;
 
@@ -18,10 +18,11 @@ use crate::replica::Replica;
 use crate::replica::commands;
 use crate::setup;
 
-/// The table of keys.
+/// The state store table of compacted keys.
 const NEWEST: u8 = 22;
 
-/// Topic 1, compacted and with one queue, and a group (1).
+/// Returns a replica that has compacted topic 1 with one queue, and consumer group 1 as created by
+/// `group`.
 fn with(group: Command) -> Replica {
     let topic = wire::CreateTopic {
         name: "t".to_owned(),
@@ -35,7 +36,8 @@ fn with(group: Command) -> Replica {
     replica
 }
 
-/// Messages whose ids begin with their key, one letter. A `-` at the end deletes the key.
+/// Returns a send command. The first character of each ID is the message's key, and a trailing `-`
+/// makes the message a tombstone.
 fn send(ids: &[&str]) -> Command {
     let message = |id: &&str| NewMessage {
         message_group_hash: setup::message_group_of(id),
@@ -45,7 +47,7 @@ fn send(ids: &[&str]) -> Command {
     commands::send(ids.iter().map(message).collect())
 }
 
-/// What the leader does before it deletes segments.
+/// Relocates every record that has a timer, as the leader does before it deletes segments.
 fn carry_all(replica: &mut Replica, time_ms: u64) {
     let timers = replica.state.read().view(&replica.store).timers();
     let carried = |(timer, _, entry): &(wire::Timer, wire::TimerRecord, _)| Carried {
@@ -69,7 +71,7 @@ fn a_message_replaces_the_one_before_it_with_its_key() {
     replica.reload();
     setup::one(&mut replica, 3, send(&["a3"]));
     setup::one(&mut replica, 4, send(&["a2"]));
-    assert_eq!(readable(&replica), [(1, "b1".to_owned()), (3, "a3".to_owned())], "a2 is repeated");
+    assert_eq!(readable(&replica), [(1, "b1".to_owned()), (3, "a3".to_owned())], "a2 is a duplicate");
     assert_eq!(setup::bounds(&replica, 1), (0, 4));
 }
 
@@ -80,17 +82,17 @@ fn a_consumer_may_acknowledge_what_was_replaced() {
     let granted = setup::check_out(&mut replica, 3, commands::fresh(0, 2, &[0, 1]));
     setup::one(&mut replica, 4, send(&["a2", "b2"]));
     assert_eq!(setup::one(&mut replica, 5, commands::ack(&granted[0])), CommandReply::Done);
-    // There is a newer one: it is no dead letter.
+    // A superseded message is not dead-lettered.
     setup::one(&mut replica, 5_000, commands::dead_letter(&granted[1], true));
     assert!(setup::progress(&replica).inflight.is_empty());
     assert_eq!(replica.state.read().view(&replica.store).topics().len(), 1);
-    // It was chosen before it was replaced.
+    // The leader selected a2 before a3 superseded it.
     let chosen = Command::Checkout(commands::checkout(9_000, vec![commands::fresh(2, 4, &[2, 3])]));
     let replies = replica.apply(6_000, &[send(&["a3"]), chosen]);
     assert_eq!(setup::offsets(&setup::granted(replies[1].clone())), [3]);
 }
 
-/// However often the key changes while its first message is with a consumer.
+/// The limit holds no matter how often the key is updated while its first message is in flight.
 #[test]
 fn of_each_key_a_fifo_group_holds_back_one_message() {
     let mut replica = with(commands::fifo_group("g", 3));
@@ -137,7 +139,7 @@ fn nothing_is_left_of_a_deleted_topic() {
     assert!(replica.state.read().view(&replica.store).timers().is_empty());
 }
 
-/// The newest message of each key: offset, id, and until when it stays.
+/// The offset, ID and expiry time of the newest message of each key.
 type Expected = BTreeMap<u8, (u64, String, u64)>;
 
 proptest! {
@@ -151,7 +153,7 @@ proptest! {
             time_ms += 1;
             match kind {
                 0..5 => {
-                    // Two messages, perhaps of one key.
+                    // Send two messages, which may have the same key.
                     let end = if kind == 0 { "-" } else { "" };
                     let ids = [(0, key), (1, (at % 3) as u8)]
                         .map(|(number, key)| (key, format!("{key}.{at}.{number}{end}")));
@@ -164,7 +166,7 @@ proptest! {
                 }
                 5..7 => {
                     carry_all(&mut replica, time_ms);
-                    // Everything before the entry that has them all now.
+                    // Trim everything before the log entry that now holds all the records.
                     let before = replica.next_index() - 1;
                     setup::one(&mut replica, time_ms, commands::trim(before));
                 }

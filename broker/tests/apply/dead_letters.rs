@@ -1,5 +1,5 @@
-//! Dead letters are kept until somebody redrives or discards them, and what is taken out of a queue
-//! leaves a hole: its offset is never used again.
+//! Dead letters, redrive and discard. Redriving or discarding a message leaves a gap in its queue,
+//! and the offset is never reused.
 
 use raftmq_broker::command::Command;
 use raftmq_broker::state::CommandReply;
@@ -11,10 +11,10 @@ use crate::replica::Replica;
 use crate::replica::commands;
 use crate::setup;
 
-/// The dead-letter topic of the group.
+/// The ID of the consumer group's dead-letter topic.
 const DEAD: u32 = 2;
 
-/// With these messages dead.
+/// Returns a replica in which the given messages have been dead-lettered.
 fn replica(ids: &[&str]) -> Replica {
     let mut replica = setup::with(commands::group("g", 1));
     setup::send(&mut replica, 2, ids);
@@ -57,8 +57,9 @@ fn a_consumer_gives_up_with_a_present_receipt_only_and_once() {
     let old = setup::one(&mut replica, 2_001, commands::dead_letter(&first[0], false));
     assert_eq!(old, CommandReply::Rejected(Rejection::ReceiptExpired));
     let late = setup::one(&mut replica, 9_000, commands::dead_letter(&again[0], false));
-    assert_eq!(late, CommandReply::Rejected(Rejection::ReceiptExpired), "its time is over");
-    // The leader may, when the attempts are used up; and a repetition changes nothing.
+    assert_eq!(late, CommandReply::Rejected(Rejection::ReceiptExpired), "invisible time expired");
+    // The leader may use an expired receipt once the attempts are exhausted. The command is
+    // idempotent.
     for _ in 0..2 {
         let given_up = setup::one(&mut replica, 9_001, commands::dead_letter(&again[0], true));
         assert_eq!(given_up, CommandReply::Done);
@@ -116,7 +117,8 @@ fn holes_survive_a_trim_and_a_restart() {
     replica.reload();
     let next = replica.next_index();
     setup::one(&mut replica, 11, commands::trim(next));
-    // Behind the last one that went: what is left is empty, wherever it begins.
+    // The minimum offset follows the last trimmed message. The rest of the queue is empty, so the
+    // exact start does not matter.
     assert_eq!(setup::bounds(&replica, 1), (1, 3));
     replica.reload();
     assert_eq!(setup::bounds(&replica, 1), (1, 3));
@@ -124,7 +126,7 @@ fn holes_survive_a_trim_and_a_restart() {
     assert_eq!(setup::send(&mut replica, 12, &["d"])[0].offset, 3);
 }
 
-/// Also by a replica that restarted while it was empty.
+/// The later trim must also work on a replica that restarted while the queue was empty.
 #[test]
 fn a_queue_whose_messages_were_all_taken_out_is_trimmed_later() {
     for restarts in [false, true] {
@@ -142,7 +144,7 @@ fn a_queue_whose_messages_were_all_taken_out_is_trimmed_later() {
     }
 }
 
-/// A leader chooses, an operator takes out, and the checkout comes after that.
+/// An admin discards messages after the leader has selected them but before the pop is applied.
 #[test]
 fn what_was_taken_out_after_it_was_chosen_is_not_handed_out() {
     for restarts in [false, true] {
@@ -190,7 +192,7 @@ fn a_redrive_to_nowhere_leaves_the_message_where_it_is() {
     assert_eq!(records(&replica, DEAD), ["a"]);
 }
 
-/// The leader looked a moment before it moved.
+/// The leader proposes the redrive just before the target topic moves.
 #[test]
 fn nothing_is_redriven_to_a_topic_that_has_moved_to_another_broker_group() {
     let mut replica = replica(&["a"]);

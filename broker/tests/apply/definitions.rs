@@ -1,4 +1,5 @@
-//! What another broker group did to a topic, consumer group or user counts if it is newer, whatever arrives first.
+//! Metadata synchronization between broker groups: the newest change to a topic, consumer group or
+//! user wins, regardless of arrival order.
 
 use raftmq_broker::command::Command;
 use raftmq_broker::state::CommandReply;
@@ -9,7 +10,7 @@ use crate::replica::Replica;
 use crate::replica::commands;
 use crate::setup;
 
-/// Done in this broker group.
+/// Wraps `command` as a change that originates in this broker group.
 fn now(command: Command) -> Command {
     at(command, 0, 0, 0)
 }
@@ -19,9 +20,9 @@ fn at(command: Command, created_ms: u64, changed_ms: u64, deleted_ms: u64) -> Co
     Command::At(Box::new(command), times)
 }
 
-/// The same command about the one with this id.
+/// Sets the cluster-wide ID of the resource that a versioned command applies to.
 fn of(id: u64, command: Command) -> Command {
-    let Command::At(command, times) = command else { panic!("it has no times") };
+    let Command::At(command, times) = command else { panic!("not a versioned command") };
     Command::At(command, wire::Times { id, ..times })
 }
 
@@ -30,7 +31,8 @@ fn update(max_attempts: u32) -> Command {
     Command::UpdateGroup(wire::UpdateGroup { name, max_attempts, ..Default::default() })
 }
 
-/// What the consumer group allows after this command; `None`: the group does not exist.
+/// Applies `command` and returns the `max_attempts` of consumer group `g`, or `None` if the group
+/// does not exist.
 fn attempts_after(replica: &mut Replica, time_ms: u64, command: Command) -> Option<u32> {
     setup::one(replica, time_ms, command);
     replica.state.read().group("g").map(|group| group.max_attempts)
@@ -42,9 +44,9 @@ fn the_newer_change_counts() {
     assert_eq!(attempts_after(&mut replica, 100, now(commands::group("g", 3))), Some(3));
     assert_eq!(attempts_after(&mut replica, 200, at(update(4), 0, 90, 0)), Some(3));
     assert_eq!(attempts_after(&mut replica, 201, at(update(5), 0, 150, 0)), Some(5));
-    // Default settings are older than all others.
+    // Default settings have version 1, which is older than any explicit change.
     assert_eq!(attempts_after(&mut replica, 202, at(update(6), 0, 1, 0)), Some(5));
-    // The clock of another group is ahead; who changes it here has seen that.
+    // Another broker group's clock is ahead. A subsequent local change must still win.
     assert_eq!(attempts_after(&mut replica, 203, at(update(7), 0, 900, 0)), Some(7));
     assert_eq!(attempts_after(&mut replica, 204, now(update(8))), Some(8));
     assert_eq!(attempts_after(&mut replica, 205, at(update(7), 0, 900, 0)), Some(8));
@@ -153,5 +155,5 @@ fn queues_are_added_in_steps_and_the_change_is_noted_with_the_last_one() {
     assert_eq!(queues_after(8, 200), Some(6));
     assert_eq!(queues_after(1, 150), Some(6));
     assert_eq!(queues_after(8, 200), Some(8));
-    assert_eq!(queues_after(1, 150), None, "it is older");
+    assert_eq!(queues_after(1, 150), None, "the change is stale");
 }

@@ -1,4 +1,5 @@
-//! Deleting a topic or a consumer group takes effect at once, and frees its keys in steps.
+//! Deleting a topic or consumer group takes effect immediately. Its keys are removed from the state
+//! store incrementally.
 
 use raftmq_broker::command::Command;
 use raftmq_broker::state::CommandReply;
@@ -38,7 +39,7 @@ fn what_is_deleted_is_gone_at_once_and_leaves_the_tables_in_steps_also_after_a_r
         apply(&mut replica, (1..=GROUPS).map(|id| commands::group(&format!("g-{id}"), 1)));
         apply(&mut replica, (1..=GROUPS).map(|id| subscribe(id, 1)));
         apply(&mut replica, [subscribe(1, 2), subscribe(2, 2)]);
-        // The name is free at once.
+        // The name can be reused immediately.
         apply(&mut replica, [delete_topic("t"), delete_group("g-1"), commands::topic("t", 1)]);
         assert!(replica.keys(PROGRESS_TABLE).len() > 2000);
         for _ in 0..5 {
@@ -68,7 +69,7 @@ fn deleted_consumer_groups_leave_no_keys_behind() {
         apply(&mut replica, (1..=TOPICS).map(|topic_id| subscribe(group_id, topic_id)));
     }
     apply(&mut replica, (1..=GROUPS).map(|id| delete_group(&format!("g-{id}"))));
-    // Each entry frees some of the keys.
+    // Each log entry removes some of the keys.
     for number in 0..90 {
         apply(&mut replica, [commands::send(vec![commands::message(&number.to_string())])]);
     }

@@ -1,4 +1,5 @@
-//! For the data of released versions: the commands that random ones leave out, or that seldom change anything by chance.
+//! Writes the log for a release's test data, including the command kinds that the random generator
+//! omits or that rarely take effect by chance.
 
 use std::collections::BTreeSet;
 
@@ -20,16 +21,16 @@ use raftmq_raft_store::RaftHandle;
 use crate::replica::commands as simple;
 use crate::setup;
 
-/// Where an entry has the kind of its first command (docs/formats.md).
+/// The byte offset of the first command's kind in a log entry (see `docs/formats.md`).
 const KIND_AT: usize = 16;
-/// After all entries.
+/// A time later than the timestamp of every log entry.
 const LATER_MS: u64 = 9_000_000;
 
 fn entry(time_ms: u64, commands: &[Command]) -> Bytes {
     command::encode_entry(time_ms, &Vec::from_iter(commands.iter().map(command::encode)))
 }
 
-/// The kinds that this version can read.
+/// Returns the command kinds that this version can decode.
 fn known_kinds() -> BTreeSet<u8> {
     let is_known = |kind: &u8| {
         let mut body = entry(0, &[Command::DeleteUser(wire::DeleteUser::default())]).to_vec();
@@ -40,11 +41,11 @@ fn known_kinds() -> BTreeSet<u8> {
     (0..=u8::MAX).filter(is_known).collect()
 }
 
-/// Writes the log of a node, and knows what it has not written yet.
+/// Proposes commands to a node and tracks which command kinds it has not written yet.
 pub struct Writer {
     node: RaftHandle,
     time_ms: u64,
-    /// Kinds of commands.
+    /// The command kinds that have not been written yet.
     pub missing: BTreeSet<u8>,
 }
 
@@ -53,7 +54,7 @@ impl Writer {
         Self { node, time_ms: 1_000_000, missing: known_kinds() }
     }
 
-    /// One entry, 10 ms after the one before.
+    /// Proposes `commands` as one log entry, then advances the clock by 10 ms.
     pub async fn write(&mut self, commands: &[Command]) -> Vec<CommandReply> {
         for alone in commands.chunks(1) {
             self.missing.remove(&entry(0, alone)[KIND_AT]);
@@ -63,7 +64,7 @@ impl Writer {
         *reply.0.unwrap().downcast().unwrap()
     }
 
-    /// An entry with one command, which must be carried out.
+    /// Proposes one command and asserts that it takes effect.
     async fn one(&mut self, command: Command) -> CommandReply {
         let commands = [command];
         let reply = self.write(&commands).await.remove(0);
@@ -72,7 +73,7 @@ impl Writer {
         reply
     }
 
-    /// Returns the id of the new topic or consumer group.
+    /// Proposes a create command and returns the ID of the new topic or consumer group.
     async fn create(&mut self, command: Command) -> u32 {
         match self.one(command).await {
             CommandReply::Topic(topic) => topic.id,
@@ -81,7 +82,8 @@ impl Writer {
         }
     }
 
-    /// Writes them, with topics and a consumer group of their own. `state` is that of the node.
+    /// Writes the remaining command kinds, using dedicated topics and a dedicated consumer group.
+    /// `state` must belong to the writer's node.
     pub async fn write_the_rest(&mut self, state: &SharedState) {
         let group_id = self.create(simple::group("rest", 3)).await;
         let topic_id = self.create(simple::topic("rest", 2)).await;
@@ -108,7 +110,7 @@ impl Writer {
         let dead = |at: usize, exhausted: bool| {
             Command::DeadLetter(wire::DeadLetter { receipt: Some(of(at)), exhausted })
         };
-        // The first dead letter makes their topic.
+        // The first dead letter creates the dead-letter topic, which gets the next topic ID.
         let dead_letters = topic_id + 1;
         let messages = vec![wire::Redriven { to_topic_id: topic_id, ..Default::default() }];
         for command in [
@@ -125,7 +127,7 @@ impl Writer {
         }
     }
 
-    /// Filters, and all that can be done to queue 1.
+    /// Writes the subscription commands, and the lock, offset and trim commands for queue 1.
     async fn queues(&mut self, group_id: u32, topic_id: u32) {
         let message = |id: &str| NewMessage { queue_id: 1, ..simple::message(id) };
         let messages = ["f", "g", "h"].map(message).to_vec();
@@ -188,7 +190,7 @@ impl Writer {
         }
     }
 
-    /// One key is replaced, another one deleted.
+    /// Writes to a compacted topic, overwriting one key and deleting another.
     async fn compacted(&mut self) {
         let topic = wire::CreateTopic {
             name: "compacted".to_owned(),
@@ -209,7 +211,7 @@ impl Writer {
         }
     }
 
-    /// One lite topic has a subscriber, the other one expires.
+    /// Creates two lite topics, subscribes to one and expires the other.
     async fn lite(&mut self, group_id: u32, state: &SharedState) {
         let topic_id = self.create(simple::lite_parent("lite", 3)).await;
         let names = vec!["kept".to_owned(), "idle".to_owned()];
@@ -224,7 +226,7 @@ impl Writer {
         self.one(Command::ExpireLiteTopics(wire::ExpireLiteTopics { topic_id, queue_ids })).await;
     }
 
-    /// Delayed messages, half messages and those of the compacted topic.
+    /// Relocates the records of delayed messages, half messages and compacted messages.
     async fn carry(&mut self, state: &SharedState) {
         let timers = state.read().view(self.node.store()).timers();
         let carried = |(timer, _, entry): &(wire::Timer, wire::TimerRecord, IndexEntry)| Carried {

@@ -1,4 +1,8 @@
-//! Messages of one message group go to consumers one after the other, whatever happens to them.
+//! FIFO consumption: the messages of a message group are delivered in order, even across
+//! redeliveries, discards, trims and resets.
+//!
+//! A message that the cursor has passed without delivering it is *deferred*. A deferred message is
+//! *blocked* if its message group has an earlier deferred message.
 
 use raftmq_broker::command::Command;
 use raftmq_broker::state::CommandReply;
@@ -10,14 +14,16 @@ use crate::replica::Replica;
 use crate::replica::commands;
 use crate::setup;
 
-/// A FIFO group, and these messages: the first letter is the message group.
+/// Returns a replica with a FIFO consumer group and the given messages. The first letter of each ID
+/// selects the message group.
 fn with(ids: &[&str]) -> Replica {
     let mut replica = setup::with(commands::fifo_group("g", 3));
     setup::send_fifo(&mut replica, 2, ids);
     replica
 }
 
-/// New messages up to `to`; all others are held back.
+/// Selects the new messages in `from..to`: the offsets in `taken` are delivered and the rest are
+/// deferred.
 fn fresh(ids: &[&str], from: u64, to: u64, taken: &[u64]) -> wire::QueueCheckout {
     let message_group = |offset: &u64| setup::message_group_of(ids[*offset as usize]);
     let held: Vec<u64> = (from..to).filter(|offset| !taken.contains(offset)).collect();
@@ -29,7 +35,7 @@ fn fresh(ids: &[&str], from: u64, to: u64, taken: &[u64]) -> wire::QueueCheckout
     }
 }
 
-/// Checked out by the attempt with this hash.
+/// Pops `part` for the receive request whose attempt ID has the hash `attempt_hash`.
 fn check_out_as(
     replica: &mut Replica,
     time_ms: u64,
@@ -54,7 +60,7 @@ fn a_poisoned_group_holds_back_only_itself() {
     assert!(setup::ready(&replica).is_empty());
     setup::one(&mut replica, 11, commands::ack(&first[1]));
     assert_eq!(setup::ready(&replica), [3], "b2 is next, a2 waits for a1");
-    // a1 fails over and over.
+    // The consumer repeatedly fails to process a1.
     for time_ms in [2_000, 4_000] {
         let again = setup::check_out(&mut replica, time_ms, commands::again(&[0, 2, 3]));
         assert!(setup::offsets(&again).starts_with(&[0]));
@@ -64,7 +70,7 @@ fn a_poisoned_group_holds_back_only_itself() {
         }
     }
     let left: Vec<u64> = setup::progress(&replica).inflight.iter().map(|it| it.0).collect();
-    assert_eq!(left, [0], "whatever went with a1 in one answer is done");
+    assert_eq!(left, [0], "all messages delivered together with a1 are consumed");
 }
 
 #[test]
@@ -72,8 +78,8 @@ fn what_comes_next_waits_until_the_one_before_it_is_consumed() {
     let ids = ["a1", "a2"];
     let mut replica = with(&ids);
     let first = setup::check_out(&mut replica, 10, fresh(&ids, 0, 2, &[0]));
-    assert!(setup::check_out(&mut replica, 20, commands::again(&[1])).is_empty(), "a1 is out");
-    // Its time is over; it is not consumed for that.
+    assert!(setup::check_out(&mut replica, 20, commands::again(&[1])).is_empty(), "a1 is in flight");
+    // The invisible time of a1 has expired, but a1 is still unconsumed.
     assert!(setup::check_out(&mut replica, 5_000, commands::again(&[1])).is_empty());
     let again = setup::check_out(&mut replica, 5_001, commands::again(&[0]));
     assert_eq!(again[0].attempt, 2);
@@ -81,7 +87,7 @@ fn what_comes_next_waits_until_the_one_before_it_is_consumed() {
         setup::one(&mut replica, 5_002, commands::ack(&first[0])),
         CommandReply::Rejected(Rejection::ReceiptExpired)
     );
-    assert!(setup::ready(&replica).is_empty(), "an old receipt frees nobody");
+    assert!(setup::ready(&replica).is_empty(), "a stale receipt must not unblock a2");
     setup::one(&mut replica, 5_003, commands::ack(&again[0]));
     assert_eq!(setup::ready(&replica), [1]);
     let next = setup::check_out(&mut replica, 5_004, commands::again(&[1]));
@@ -94,13 +100,14 @@ fn a_run_of_one_group_goes_in_one_answer() {
     let mut replica = with(&ids);
     let run = setup::check_out(&mut replica, 10, fresh(&ids, 0, 4, &[0, 1, 2, 3]));
     assert_eq!(setup::offsets(&run), [0, 1, 2, 3]);
-    // And again, after its time, in one answer; but never its end without its beginning.
+    // After the invisible time expires, the messages can be redelivered in one batch, but only if
+    // the batch includes the first of them.
     assert!(setup::check_out(&mut replica, 2_000, commands::again(&[1, 3])).is_empty());
     let run = setup::check_out(&mut replica, 2_001, commands::again(&[0, 1, 3]));
     assert_eq!(setup::offsets(&run), [0, 1, 3]);
 }
 
-/// The leader chose both, while a command on its way kept the first one away.
+/// The leader selects a1 and a2 while a pending command extends the invisible time of a1.
 #[test]
 fn a_message_does_not_go_when_the_one_before_it_is_kept_away_after_the_choice() {
     let ids = ["a1", "a2", "a3"];
@@ -112,7 +119,7 @@ fn a_message_does_not_go_when_the_one_before_it_is_kept_away_after_the_choice() 
     assert!(setup::check_out(&mut replica, 1_010, both).is_empty());
     assert!(setup::ready(&replica).is_empty());
     let all = setup::check_out(&mut replica, 9_000, commands::again(&[0, 1, 2]));
-    assert_eq!(setup::offsets(&all), [0, 1, 2], "nothing was lost: it was held back");
+    assert_eq!(setup::offsets(&all), [0, 1, 2], "skipped messages are deferred, not lost");
 }
 
 #[test]
@@ -174,21 +181,22 @@ fn the_same_attempt_reads_its_run_again_and_it_counts_once() {
     let ids = ["a1", "a2"];
     let mut replica = with(&ids);
     let first = check_out_as(&mut replica, 10, 7, fresh(&ids, 0, 2, &[0, 1]));
-    assert!(check_out_as(&mut replica, 11, 8, reread(&[0, 1])).is_empty(), "another attempt");
+    assert!(check_out_as(&mut replica, 11, 8, reread(&[0, 1])).is_empty(), "wrong attempt ID");
     let again = check_out_as(&mut replica, 12, 7, reread(&[0, 1]));
     assert_eq!(setup::offsets(&again), [0, 1]);
     assert!(again.iter().all(|granted| granted.attempt == 1));
     assert_ne!(
         again[0].nonce, first[0].nonce,
-        "the first answer got lost, and its receipts with it"
+        "a retry gets new receipts, because the first response was lost"
     );
-    // Whoever says something about a delivery got the answer.
+    // An acknowledgement proves that the consumer received the message, so a retry omits it.
     setup::one(&mut replica, 13, commands::ack(&again[0]));
     let rest = check_out_as(&mut replica, 14, 7, reread(&[0, 1]));
     assert_eq!(setup::offsets(&rest), [1]);
 }
 
-/// The first one of the run went to somebody else meanwhile: its end must not go without it.
+/// After a1 is redelivered to another consumer, a retry of the original request must not return a2
+/// on its own.
 #[test]
 fn reading_again_does_not_overtake() {
     let ids = ["a1", "a2"];
@@ -199,7 +207,7 @@ fn reading_again_does_not_overtake() {
     assert!(check_out_as(&mut replica, 2_001, 7, reread(&[0, 1])).is_empty());
 }
 
-/// In one checkout the later one was held back for another member, and the first one went.
+/// A single pop defers a2 for another member and delivers a1.
 #[test]
 fn what_was_held_back_first_is_not_ready_before_its_predecessor() {
     let ids = ["a1", "a2"];
@@ -207,15 +215,16 @@ fn what_was_held_back_first_is_not_ready_before_its_predecessor() {
     let first = setup::check_out(&mut replica, 10, fresh(&ids, 0, 2, &[0]));
     assert!(setup::ready(&replica).is_empty());
     replica.reload();
-    assert!(setup::ready(&replica).is_empty(), "and a restart sees the same");
+    assert!(setup::ready(&replica).is_empty(), "a restart must not make a2 ready");
     setup::one(&mut replica, 11, commands::ack(&first[0]));
     assert_eq!(setup::ready(&replica), [1]);
     replica.reload();
     assert_eq!(setup::ready(&replica), [1]);
 }
 
-/// The tables of deliveries, and of messages held behind others.
+/// The state store table of in-flight and deferred messages.
 const INFLIGHT: u8 = 6;
+/// The state store table of blocked messages.
 const BEHIND: u8 = 20;
 
 #[test]
@@ -224,9 +233,9 @@ fn of_a_message_group_that_is_stuck_only_one_held_back_message_costs_memory() {
     let mut replica = with(&ids);
     let first = setup::check_out(&mut replica, 10, fresh(&ids, 0, 7, &[0, 1]));
     let count = |replica: &Replica| [INFLIGHT, BEHIND].map(|table| replica.keys(table).len());
-    assert_eq!(count(&replica), [4, 3], "two are out, a2 and b2 held back, three behind a2");
+    assert_eq!(count(&replica), [4, 3], "two in flight, a2 and b2 deferred, three blocked by a2");
     assert_eq!(setup::progress(&replica).inflight.len(), 7);
-    // They take its place in turn, except for the one that was discarded.
+    // The blocked messages succeed a2 in offset order, except for the discarded a3.
     setup::one(&mut replica, 11, commands::discard(1, &[3]));
     setup::one(&mut replica, 12, commands::ack(&first[0]));
     assert_eq!(setup::ready(&replica), [2]);
@@ -273,13 +282,14 @@ fn very_many_that_are_held_back_behind_others_are_trimmed_in_steps() {
     assert!(setup::progress(&replica).inflight.is_empty() && replica.keys(BEHIND).is_empty());
 }
 
-/// All in one entry: the tables still have what was held behind others before the reset.
+/// The reset and the commands after it share one log entry, so the state store still contains the
+/// blocked messages from before the reset.
 #[test]
 fn nothing_is_left_behind_others_after_a_reset() {
     let ids = ["a1", "a2", "a3", "a4"];
     let mut replica = with(&ids);
     setup::check_out(&mut replica, 10, fresh(&ids, 0, 4, &[0]));
-    // a3 is consumed this time.
+    // This time the pop skips a3, which counts as consumed.
     let part = wire::QueueCheckout {
         held: vec![1, 3],
         held_message_groups: vec![setup::message_group_of("a"); 2],

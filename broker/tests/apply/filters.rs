@@ -1,4 +1,5 @@
-//! Members with different filters, and where a group begins.
+//! Subscription filters that differ between the members of a consumer group, and the start position
+//! of a new group.
 
 use raftmq_broker::command::Command;
 use raftmq_broker::state::CommandReply;
@@ -23,7 +24,7 @@ fn subscriptions(replica: &Replica) -> Vec<String> {
     subscriptions.into_iter().map(|it| it.expression).collect()
 }
 
-/// A group that begins there.
+/// Returns a command that creates a consumer group with the given start position.
 fn starting(kind: wire::start::Kind, timestamp_ms: u64) -> Command {
     Command::CreateGroup(wire::CreateGroup {
         name: "g".to_owned(),
@@ -42,10 +43,10 @@ fn what_another_member_wants_is_held_for_it() {
     setup::one(&mut replica, 4, commands::ack(&granted[0]));
     replica.reload();
     let progress = setup::progress(&replica);
-    assert_eq!((progress.commit_offset, progress.next_offset), (1, 2), "it is not consumed");
+    assert_eq!((progress.commit_offset, progress.next_offset), (1, 2), "offset 1 is unconsumed");
     assert_eq!(setup::ready(&replica), [1]);
     let granted = setup::check_out(&mut replica, 5, commands::again(&[1]));
-    assert_eq!((granted[0].offset, granted[0].attempt), (1, 1), "never handed out before");
+    assert_eq!((granted[0].offset, granted[0].attempt), (1, 1), "this is the first delivery");
     assert!(setup::ready(&replica).is_empty());
 }
 
@@ -84,7 +85,7 @@ fn there_are_so_many_filters_and_no_more() {
     let replies = replica.apply(2, &all);
     assert!(replies[..64].iter().all(|reply| *reply == CommandReply::Done));
     assert_eq!(replies[64], CommandReply::Rejected(Rejection::TooManyFilters(64)));
-    assert_eq!(setup::one(&mut replica, 3, subscribe("7")), CommandReply::Done, "known");
+    assert_eq!(setup::one(&mut replica, 3, subscribe("7")), CommandReply::Done, "existing filter");
     assert_eq!(subscriptions(&replica).len(), 64);
 }
 
@@ -110,7 +111,8 @@ fn a_group_begins_where_it_was_made_to_when_its_first_member_comes() {
     }
 }
 
-/// What the same entry stored is not in the tables yet.
+/// Messages appended earlier in the same log entry are not in the state store yet, but must affect
+/// the start offset.
 #[test]
 fn a_group_begins_in_one_entry_where_it_begins_in_several() {
     use wire::start::Kind;

@@ -1,4 +1,4 @@
-//! Lite topics: what a subscription, an expiry and a trim do, and random commands against a simple model.
+//! Lite topics: subscription, expiry and trimming, and a property test against a reference model.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -27,7 +27,8 @@ use crate::replica::commands;
 use crate::setup;
 use crate::setup::consumption;
 
-/// Topic 1 with at most three lite topics, and a group (1) whose clients may have two each.
+/// Returns a replica in which topic 1 allows three lite topics and consumer group 1 allows two lite
+/// subscriptions per client.
 fn replica(exclusive: bool) -> Replica {
     let mut replica = Replica::new();
     let group = Command::CreateGroup(wire::CreateGroup {
@@ -130,7 +131,7 @@ fn a_group_begins_where_it_was_made_to_and_goes_on_where_it_was() {
     setup::one(&mut replica, 2, create(&["a", "b"]));
     send(&mut replica, 3, "a", &["1", "2", "3"]);
     setup::one(&mut replica, 4, add("c", &["a"]));
-    assert_eq!(cursor(&replica, "a"), 0, "what was sent before is not lost");
+    assert_eq!(cursor(&replica, "a"), 0, "messages sent before the subscription are kept");
     assert_eq!(check_out(&mut replica, 5, "a", commands::fresh(0, 2, &[0, 1])).len(), 2);
     setup::one(&mut replica, 6, Command::SubscribeLite(subscribe("c", false, &[], &["a"])));
     setup::one(&mut replica, 7, add("d", &["a"]));
@@ -147,7 +148,7 @@ fn a_group_begins_where_it_was_made_to_and_goes_on_where_it_was() {
         setup::one(&mut replica, 8, complete("c", &[]));
         let start = Some(wire::LiteStart { from: Some(from) });
         let command = wire::SubscribeLite { start, ..subscribe("c", false, &["a"], &[]) };
-        // Said again: it subscribes already, and nothing moves.
+        // The client is already subscribed, so a second subscription does not move the cursor.
         let again = wire::LiteStart { from: Some(From::Offset(2)) };
         let again = wire::SubscribeLite { start: Some(again), ..command.clone() };
         setup::one(&mut replica, 8, Command::SubscribeLite(command));
@@ -168,11 +169,11 @@ fn quotas_refuse_the_whole() {
     };
     let reply = setup::one(&mut replica, 2, add("c", &["a", "b", "x"]));
     assert_eq!(refused(reply), Rejection::TooManyLiteSubscriptions { count: 3, quota: 2 });
-    assert!(lite_topics(&replica).is_empty(), "a refused subscription makes nothing");
+    assert!(lite_topics(&replica).is_empty(), "a rejected subscription creates no lite topic");
     setup::one(&mut replica, 3, add("c", &["a", "b"]));
     let reply = setup::one(&mut replica, 4, add("c", &["x"]));
     assert_eq!(refused(reply), Rejection::TooManyLiteSubscriptions { count: 3, quota: 2 });
-    // One goes, and another one comes.
+    // Swapping one subscription for another stays within the quota.
     let swap = Command::SubscribeLite(subscribe("c", false, &["x"], &["a"]));
     assert!(matches!(setup::one(&mut replica, 5, swap), CommandReply::SubscribedLite { .. }));
     assert_eq!(members(&replica), [("c".to_owned(), vec!["b".to_owned(), "x".to_owned()])]);
@@ -193,7 +194,8 @@ fn an_exclusive_lite_topic_is_the_last_ones_that_asked() {
         (client.to_owned(), names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>())
     };
     assert_eq!(members(&replica), [of("c", &["b"]), of("d", &["a"])]);
-    // It says all it had, since it has not heard yet.
+    // Client `c` has not been notified of the takeover yet, so it resends its full subscription
+    // list.
     setup::one(&mut replica, 4, complete("c", &["a", "b"]));
     assert_eq!(members(&replica), [of("c", &["b"]), of("d", &["a"])]);
     setup::one(&mut replica, 5, commands::release_client("d", 5));
@@ -227,18 +229,18 @@ fn idle_ones_go_with_all_that_belongs_to_them() {
     setup::one(&mut replica, 2, add("c", &["a", "b"]));
     send(&mut replica, 10, "a", &["1"]);
     check_out(&mut replica, 11, "a", commands::fresh(0, 1, &[0]));
-    assert_eq!(expire(&mut replica, 1_000, "a"), 0, "somebody subscribes");
+    assert_eq!(expire(&mut replica, 1_000, "a"), 0, "the lite topic has a subscriber");
     setup::one(&mut replica, 1_001, complete("c", &[]));
     send(&mut replica, 1_050, "a", &["2"]);
-    assert_eq!(expire(&mut replica, 1_149, "a"), 0, "a send counts");
+    assert_eq!(expire(&mut replica, 1_149, "a"), 0, "a send resets the idle time");
     replica.reload();
-    assert_eq!(expire(&mut replica, 1_149, "a"), 0, "and is known after a restart");
+    assert_eq!(expire(&mut replica, 1_149, "a"), 0, "the idle time survives a restart");
     assert_eq!(expire(&mut replica, 1_150, "a"), 1);
     setup::one(&mut replica, 1_151, add("c", &["a"]));
     assert_eq!(cursor(&replica, "a"), 0);
     let lite = lite_topics(&replica);
     assert_eq!(lite.iter().map(|it| &*it.name).collect::<Vec<_>>(), ["b", "a"]);
-    assert_eq!(lite[1].queue.max, 0, "a new one of that name is empty");
+    assert_eq!(lite[1].queue.max, 0, "the recreated lite topic must be empty");
     assert!(consumption(&replica).due.is_empty());
 }
 
@@ -264,7 +266,7 @@ fn an_empty_one_is_remembered_for_a_while() {
     send(&mut replica, 2, "b", &["1"]);
     assert_eq!(expire(&mut replica, LITE_EMPTY_KEPT_MS, "a"), 0);
     assert_eq!(expire(&mut replica, LITE_EMPTY_KEPT_MS + 1, "a"), 1);
-    assert_eq!(expire(&mut replica, u64::MAX / 2, "b"), 0, "it has a message");
+    assert_eq!(expire(&mut replica, u64::MAX / 2, "b"), 0, "lite topic b is not empty");
 }
 
 #[test]
@@ -275,7 +277,7 @@ fn a_trim_takes_from_those_that_have_something_old() {
     send(&mut replica, 4, "b", &["2"]);
     send(&mut replica, 5, "a", &["3"]);
     let last = replica.applied.position.unwrap().index;
-    // A message of the very entry of the trim stays, too.
+    // A message in the same log entry as the trim is also retained.
     let fresh = NewMessage { queue_id: queue_id(&replica, "b"), ..commands::message("4") };
     replica.apply(6, &[commands::send(vec![fresh]), commands::trim(last)]);
     let bounds = |replica: &Replica| {
@@ -287,7 +289,7 @@ fn a_trim_takes_from_those_that_have_something_old() {
     assert_eq!(bounds(&replica), [(2, 2, 0), (2, 2, 0)]);
     let before = lite_topics(&replica);
     replica.reload();
-    assert_eq!(lite_topics(&replica), before, "also when they were last sent to");
+    assert_eq!(lite_topics(&replica), before, "last send times must also survive");
 }
 
 #[test]
@@ -305,7 +307,8 @@ fn what_nobody_subscribes_to_is_never_due() {
     assert_eq!(consumption(&replica).due.len(), 1);
 }
 
-/// Otherwise they look for it up to 10 s later.
+/// Without the wakeup, subscribers would find the message only at the next periodic scan, up to 10
+/// s later.
 #[test]
 fn subscribers_are_woken_for_a_message_whose_consumer_has_gone() {
     let mut replica = replica(false);
@@ -366,7 +369,7 @@ fn only_a_topic_of_lite_topics_has_them() {
     assert_eq!(reply, CommandReply::Rejected(Rejection::LiteTopicGone));
 }
 
-/// What a test does next.
+/// One step of the property test.
 #[derive(Clone, Debug)]
 enum Act {
     Send(usize),
@@ -376,10 +379,10 @@ enum Act {
         complete: bool,
         remove: Vec<usize>,
     },
-    /// Everything that a client may have now, in order.
+    /// Pops, in order, every message that is deliverable to a client.
     CheckOut(usize),
     Ack(usize),
-    /// Time passes: deliveries run out after 50 ms, idle lite topics after 100.
+    /// Advances the clock. The invisible time is 50 ms, and idle lite topics expire after 100 ms.
     Wait(u64),
     Expire(usize),
     Trim,
@@ -403,14 +406,14 @@ fn acts() -> impl Strategy<Value = Act> {
     ]
 }
 
-/// One lite topic as simply as it can be said.
+/// The reference model of one lite topic.
 #[derive(Clone, Debug, Default)]
 struct Lite {
     /// Messages by offset.
     messages: BTreeMap<u64, String>,
     end: u64,
     next: Option<u64>,
-    /// Out: offset, when it comes back, attempt.
+    /// The visibility deadline and attempt number of each in-flight message, by offset.
     out: BTreeMap<u64, (u64, u32)>,
     touched: u64,
 }
@@ -467,8 +470,8 @@ proptest! {
         ..ProptestConfig::default()
     })]
 
-    /// Order in each lite topic, cursors, quotas, takeover and expiry are those of the simple model, with
-    /// restarts at any time.
+    /// Delivery order, cursors, quotas, subscription changes and expiry match the reference model,
+    /// with restarts at arbitrary points.
     #[test]
     fn lite_topics_behave_as_the_simple_model(acts in prop::collection::vec(acts(), 1..60)) {
         let mut replica = replica(false);
@@ -543,7 +546,8 @@ proptest! {
                     if let (true, Some(lite)) = (mine, lite) {
                         lite.out.remove(&granted.offset);
                     }
-                    // Of a lite topic that is gone, or consumed: not an error.
+                    // The ack also succeeds if the message is already consumed or its lite topic no
+                    // longer exists.
                     prop_assert_eq!(reply == CommandReply::Done, mine || held.is_none());
                 }
                 Act::Ack(_) => (),

@@ -1,4 +1,5 @@
-//! A queue that a member of a group reads in order belongs to it alone.
+//! Queue locks, which give one member of a consumer group exclusive use of a queue for ordered
+//! consumption.
 
 use raftmq_broker::command::Command;
 use raftmq_broker::command::NewMessage;
@@ -35,11 +36,11 @@ fn a_queue_belongs_to_one_client_until_its_time_ends_or_it_gives_it_back() {
     let mut replica = setup::with(commands::group("g", 3));
     assert!(lock(&mut replica, 10, "a", 50));
     assert!(!lock(&mut replica, 11, "b", 50));
-    assert!(lock(&mut replica, 40, "a", 50), "it asks again in time");
+    assert!(lock(&mut replica, 40, "a", 50), "the owner can renew its lock");
     replica.reload();
     assert!(!lock(&mut replica, 89, "b", 50));
-    assert!(lock(&mut replica, 90, "b", 50), "the time of the other one has ended");
-    assert!(!lock(&mut replica, 91, "a", 0), "it is no longer its own");
+    assert!(lock(&mut replica, 90, "b", 50), "the lock of client a has expired");
+    assert!(!lock(&mut replica, 91, "a", 0), "client a no longer owns the lock");
     assert!(lock(&mut replica, 92, "b", 0));
     assert!(lock(&mut replica, 93, "a", 50));
 }
@@ -54,14 +55,15 @@ fn a_lock_does_not_begin_to_consume() {
 #[test]
 fn a_split_queue_is_locked_only_after_the_earlier_messages_of_its_message_groups() {
     let mut replica = setup::with(commands::group("g", 3));
-    // Both are sent to queue 0: the leader chose the queue of the second one before the split.
+    // Both messages target queue 0, because the leader chose the second message's queue before the
+    // split.
     let send =
         |id| commands::send(vec![NewMessage { message_group_hash: 3, ..commands::message(id) }]);
     let split = Command::SplitQueues(wire::SplitQueues { topic_id: 1, queue_count: 4 });
     let mut replies = replica.apply(10, &[send("first"), split, send("second")]);
     assert_eq!(setup::sent(replies.remove(2))[0].queue_id, 3);
     replica.reload();
-    assert!(!lock_queue(&mut replica, 11, 3, "a", 50), "queue 0 has its first message");
+    assert!(!lock_queue(&mut replica, 11, 3, "a", 50), "the first message is still in queue 0");
     setup::one(&mut replica, 12, commands::commit(1));
     assert!(lock_queue(&mut replica, 13, 3, "a", 50));
 }

@@ -1,9 +1,13 @@
-//! The state machine, one replica at a time and without Raft: commands go in, replies come out.
+//! Tests of the broker's state machine without Raft: each test applies commands to a replica and
+//! checks the replies and the resulting state.
 //!
-//! `model` compares it with a simple one, `agreement` replicas with each other, `released` this version with earlier
-//! ones (`every_kind` helps to write their data); the rest protects one promise each.
+//! - `model` compares the state machine with a reference model, using random commands.
+//! - `agreement` checks that replicas stay identical, whether or not they restart.
+//! - `released` checks this version against data directories written by released versions.
+//!   `every_kind` helps to generate that data.
+//! - `setup` and `replica` provide fixtures. Each remaining module covers one feature.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where it fails")]
+#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 #![allow(missing_docs)]
 
 mod agreement;

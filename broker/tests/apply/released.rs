@@ -1,5 +1,5 @@
-//! The data directories of released versions (docs/upgrades.md): this version opens each of them, and makes the same
-//! state of its log.
+//! Compatibility with released versions (see `docs/upgrades.md`). This version must open each
+//! archived data directory, and replaying its log must produce the same state.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -27,7 +27,7 @@ use crate::replica::commands as simple;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Where the archives are, one for each version.
+/// Returns the directory that holds one archive per released version.
 fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released")
 }
@@ -38,7 +38,7 @@ fn tar(action: &str, archive: &Path, directory: &Path, what: &[&str]) {
     assert!(tar.args(what).status().unwrap().success(), "{tar:?}");
 }
 
-/// A node that is alone in its group, and leads.
+/// Starts a single-node broker group and waits until the node is the leader.
 async fn start(directory: &Path) -> (RaftGroup, Arc<SharedState>) {
     let config = RaftConfig {
         cluster: "DefaultCluster".to_owned(),
@@ -50,7 +50,7 @@ async fn start(directory: &Path) -> (RaftGroup, Arc<SharedState>) {
         client_address: "127.0.0.1:8081".to_owned(),
         remoting_port: 0,
         flush: FlushMode::Sync,
-        // Several of them in a small archive.
+        // Small segments, so that even a small archive contains several.
         segment_bytes: 16 << 10,
         heartbeat: Duration::from_millis(150),
         election: (Duration::from_millis(450), Duration::from_millis(750)),
@@ -67,7 +67,7 @@ async fn start(directory: &Path) -> (RaftGroup, Arc<SharedState>) {
     let group = RaftGroup::start(config, Box::new(applier)).await.unwrap();
     let mut leadership = group.leadership();
     let leads = leadership.wait_for(|now| matches!(now, Leadership::Local { .. }));
-    tokio::time::timeout(PATIENCE, leads).await.expect("it does not lead").unwrap();
+    tokio::time::timeout(PATIENCE, leads).await.expect("the node did not become leader").unwrap();
     (group, state)
 }
 
@@ -75,7 +75,7 @@ async fn start(directory: &Path) -> (RaftGroup, Arc<SharedState>) {
 async fn data_of_released_versions_gives_the_same_state() {
     let files = std::fs::read_dir(folder()).into_iter().flatten();
     let archives: Vec<PathBuf> = files.map(|file| file.unwrap().path()).collect();
-    assert!(!archives.is_empty(), "there is no data of any version yet: see docs/upgrades.md");
+    assert!(!archives.is_empty(), "no release archives found; see docs/upgrades.md");
     for archive in archives {
         println!("{}", archive.display());
         let directory = tempfile::tempdir().unwrap();
@@ -83,7 +83,7 @@ async fn data_of_released_versions_gives_the_same_state() {
         tar("--extract", &archive, directory, &[]);
         let written = StateStore::open(&directory.join("state")).unwrap().applied();
         assert!(inspect(&directory.join("log"), |_| ()).unwrap().is_empty());
-        // The second start has no state, and applies the whole log again.
+        // The second start has no state store or snapshot, so it replays the whole log.
         for _ in 0..2 {
             let (group, state) = start(directory).await;
             assert_eq!(group.handle().applied().state_hash, written.state_hash);
@@ -97,7 +97,7 @@ async fn data_of_released_versions_gives_the_same_state() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "adds the data of this version; see docs/upgrades.md"]
+#[ignore = "archives the data of this version; see docs/upgrades.md"]
 async fn keep_data_of_this_version() {
     let directory = tempfile::tempdir().unwrap();
     let (group, state) = start(directory.path()).await;
@@ -121,6 +121,6 @@ async fn keep_data_of_this_version() {
     group.shutdown().await;
     std::fs::create_dir_all(folder()).unwrap();
     let archive = folder().join(concat!(env!("CARGO_PKG_VERSION"), ".tar.gz"));
-    // RocksDB's own log tells about the machine.
+    // RocksDB's info log contains details of the local machine.
     tar("--create", &archive, directory.path(), &["--exclude=LOG*", "."]);
 }

@@ -1,4 +1,5 @@
-//! A reset is the only way in which a cursor goes back, and it forgets what was out.
+//! Offset resets. A reset is the only command that moves a cursor backward, and it discards the
+//! queue's in-flight state.
 
 use raftmq_broker::command::Command;
 use raftmq_broker::state::CommandReply;
@@ -9,7 +10,8 @@ use crate::replica::Replica;
 use crate::replica::commands;
 use crate::setup;
 
-/// A group of this kind that has four messages of two message groups: two out, two held back.
+/// Returns a replica with `group` and four messages in two message groups. Two messages are in
+/// flight and two are deferred.
 fn replica(group: Command) -> Replica {
     let mut replica = setup::with(group);
     setup::send_fifo(&mut replica, 2, &["a1", "b1", "a2", "b2"]);
@@ -38,7 +40,7 @@ fn what_was_out_is_forgotten_and_comes_as_if_for_the_first_time() {
         assert_eq!((progress.next_offset, progress.commit_offset), (0, 0));
         assert!(progress.inflight.is_empty() && setup::ready(&replica).is_empty());
     }
-    // Old receipts change nothing.
+    // Receipts issued before the reset are rejected.
     let receipt =
         wire::Receipt { group_id: 1, topic_id: 1, queue_id: 0, offset: 0, nonce: before.nonce };
     let change =
@@ -66,7 +68,7 @@ fn a_commit_takes_no_message_from_its_consumer_and_never_goes_back() {
     assert_eq!((setup::progress(&replica).next_offset, out_count(&replica)), (4, 3));
     assert_eq!(setup::one(&mut replica, 5, commands::ack(&out[0])), CommandReply::Done);
     assert_eq!(out_count(&replica), 2);
-    // Nobody has the others any more.
+    // The invisible time of the remaining two messages has expired.
     setup::one(&mut replica, 2_000, commands::commit(4));
     assert_eq!(setup::progress(&replica).commit_offset, 4);
 
@@ -79,7 +81,7 @@ fn a_commit_takes_no_message_from_its_consumer_and_never_goes_back() {
 #[test]
 fn message_groups_are_free_after_a_reset() {
     let mut replica = replica(commands::fifo_group("g", 3));
-    // Behind a1 and b1, which will never be acknowledged.
+    // Skip a1 and b1, which will never be acknowledged.
     setup::one(&mut replica, 4, commands::reset(2));
     let part = wire::QueueCheckout {
         taken_message_groups: vec![setup::message_group_of("a"), setup::message_group_of("b")],
@@ -119,7 +121,7 @@ fn a_cursor_stays_within_its_queue() {
     setup::send(&mut replica, 5, &["c"]);
     setup::one(&mut replica, 6, commands::trim(next));
     setup::one(&mut replica, 7, commands::reset(0));
-    assert_eq!(setup::progress(&replica).next_offset, 4, "nothing before that can be read");
+    assert_eq!(setup::progress(&replica).next_offset, 4, "earlier offsets were trimmed");
 }
 
 #[test]
@@ -165,7 +167,7 @@ fn however_much_was_out_none_of_it_counts_after_a_reset() {
     let progress = setup::progress(&replica);
     assert_eq!((progress.next_offset, progress.commit_offset), (3000, 3000));
     assert!(progress.inflight.is_empty());
-    // Out until the same time as before, and one held back.
+    // Pop two messages with the same visibility deadline as before the reset, and defer a third.
     let part =
         wire::QueueCheckout { held: vec![3002], ..commands::fresh(3000, 3003, &[3000, 3001]) };
     let new = setup::check_out(&mut replica, 2, part);
@@ -173,7 +175,7 @@ fn however_much_was_out_none_of_it_counts_after_a_reset() {
     let reply = setup::one(&mut replica, 3, commands::ack(&old[3001]));
     assert_eq!(reply, CommandReply::Rejected(Rejection::ReceiptExpired));
     assert_eq!(setup::progress(&replica).inflight.len(), 3);
-    // Later entries free the memory of the old ones, and nothing else.
+    // Later log entries free the stale in-flight records in memory, and must keep the new records.
     for _ in 0..10 {
         setup::one(&mut replica, 4, commands::trim(0));
     }
@@ -182,7 +184,8 @@ fn however_much_was_out_none_of_it_counts_after_a_reset() {
     assert_eq!(setup::consumptions(&replica), before);
 }
 
-/// A replica that did not restart still has in its memory what was in flight until the reset.
+/// A replica that has not restarted still holds the in-flight records from before the reset in
+/// memory. They must not affect any reply.
 #[test]
 fn a_restart_after_a_reset_changes_nothing() {
     let mut replicas = [false, true].map(|restarts| {
@@ -201,11 +204,11 @@ fn a_restart_after_a_reset_changes_nothing() {
             let replies = replica.apply(time_ms, commands);
             (replies, replica.applied)
         });
-        assert_eq!(one, other, "to {commands:?}");
+        assert_eq!(one, other, "replicas diverged on {commands:?}");
         one.0
     };
 
-    // For the same client, with the same attempt id and invisible until the same time as before.
+    // Reuse the client ID, attempt ID and visibility deadline from before the reset.
     let part = wire::QueueCheckout {
         held: vec![4_008, 4_009],
         ..commands::fresh(4_000, 4_010, &Vec::from_iter(4_000..4_008))
@@ -244,7 +247,8 @@ fn a_restart_after_a_reset_changes_nothing() {
         vec![commands::again(&Vec::from_iter(4_000..setup::MANY))],
     ));
     let replies = apply(1_000, &[release(), release(), again]);
-    // Without the two that are done, and the one whose time was changed.
+    // The count excludes the acknowledged message, the dead-lettered message, and the message whose
+    // invisible time was changed.
     let released = [5, 0].map(|count| CommandReply::Moved { count });
     assert_eq!(replies[..2], released);
     let given = setup::granted(replies[2].clone());
@@ -257,7 +261,7 @@ fn a_restart_after_a_reset_changes_nothing() {
     assert_eq!(one, other);
 }
 
-/// A checkout for client `c`, with an attempt id whose hash is 9.
+/// Returns a pop command that is renewed automatically for client `c` and has attempt ID hash 9.
 fn owned(visible_at_ms: u64, part: wire::QueueCheckout) -> Command {
     Command::Checkout(wire::Checkout {
         renew_client_id: "c".to_owned(),

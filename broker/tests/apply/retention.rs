@@ -1,4 +1,8 @@
-//! A trim deletes nothing that is needed, even when the need came after the leader's decision.
+//! Retention: a trim never deletes data that is still needed, even if the need arose after the
+//! leader proposed the trim.
+//!
+//! An index entry is *requeued* if its record was written by an earlier log entry than the one that
+//! enqueued it, as for delayed messages and dead letters.
 
 use raftmq_broker::command::Command;
 use raftmq_broker::command::NewMessage;
@@ -11,10 +15,10 @@ use crate::replica::commands;
 use crate::setup;
 
 const DEAD: u32 = 2;
-/// The table of moved index entries.
+/// The state store table of requeued index entries.
 const MOVED: u8 = 15;
 
-/// With one message that is dead, and the log index behind all that.
+/// Returns a replica with one dead-lettered message, and the next log index.
 fn replica() -> (Replica, u64) {
     let mut replica = setup::with(commands::group("g", 1));
     setup::send(&mut replica, 2, &["a"]);
@@ -47,7 +51,8 @@ fn what_came_into_its_queue_before_goes() {
     assert_eq!((setup::bounds(&replica, 1), setup::bounds(&replica, DEAD)), ((1, 2), (1, 1)));
 }
 
-/// Short queues are read one after the other, and others from both ends.
+/// At startup, the state machine scans short queues sequentially and seeks to both ends of long
+/// queues.
 #[test]
 fn a_start_finds_the_messages_of_every_queue() {
     let mut replica = Replica::new();
@@ -74,7 +79,7 @@ fn a_start_finds_the_messages_of_every_queue() {
     assert!(seen(&replica).iter().all(|queue| queue.messages.is_empty()));
 }
 
-/// A trim that finds a queue empty does not look there again for a while.
+/// Later trims skip a queue that a trim found empty. They must resume once it has messages again.
 #[test]
 fn what_comes_into_an_emptied_queue_goes_in_its_time() {
     let (mut replica, next) = replica();
@@ -107,7 +112,7 @@ fn a_record_that_was_moved_after_the_decision_stays() {
         assert_eq!(setup::readable(&replica, 1), [(1, "a".to_owned())]);
         replica.reload();
         assert_eq!(needed_from(&replica), stored_at);
-        // Once it is old itself, it goes.
+        // The record is released once a trim passes the log entry that requeued it.
         let next = replica.next_index();
         setup::one(&mut replica, 6, commands::trim(next));
         assert_eq!((trimmed_before(&replica), needed_from(&replica)), (next, next));
@@ -115,13 +120,14 @@ fn a_record_that_was_moved_after_the_decision_stays() {
     }
 }
 
-/// Where messages are delayed all the time, some are moved over every cut.
+/// With a steady stream of delayed messages, every trim point falls between the write and the
+/// enqueue of some message.
 #[test]
 fn a_record_that_was_moved_keeps_nothing_but_itself() {
     let mut replica = setup::with(commands::group("g", 1));
     let mut stored_at = Vec::new();
     for number in 0..10 {
-        // Each comes into its queue when the next two are stored already.
+        // Each message is enqueued after the next two have been written to the log.
         let now_ms = 10 * number;
         stored_at.push(replica.next_index());
         setup::one(&mut replica, now_ms, commands::send_at(&number.to_string(), now_ms + 15));
@@ -133,7 +139,8 @@ fn a_record_that_was_moved_keeps_nothing_but_itself() {
     assert_eq!(setup::readable(&replica, 1), [(6, "6".to_owned()), (7, "7".to_owned())]);
 }
 
-/// Sends this many messages, whose ids are the numbers from 0, that come into their queue at 20.
+/// Returns a command that sends `count` delayed messages, with IDs counting from 0, that are due at
+/// 20 ms.
 fn send_delayed(count: u64) -> Command {
     let message = |number: u64| NewMessage {
         release: Release::At(20),
@@ -205,7 +212,7 @@ fn a_message_that_was_handed_out_after_the_decision_stays() {
     setup::one(&mut replica, 5, commands::ack(&granted[0]));
     setup::one(&mut replica, 6, commands::trim(next));
     assert!(setup::readable(&replica, 1).is_empty());
-    assert_eq!(setup::progress(&replica).next_offset, 2, "it goes on behind what is gone");
+    assert_eq!(setup::progress(&replica).next_offset, 2, "the cursor skips trimmed messages");
 }
 
 #[test]
@@ -236,7 +243,7 @@ fn what_was_in_a_deleted_topic_holds_nothing() {
 
 #[test]
 fn what_a_group_abandoned_goes_in_the_end() {
-    // Out until 1003, and one held back after it.
+    // The first message is in flight until 1003 ms, and the second is deferred.
     let hold = |since_ms: u64| {
         let mut replica = setup::with(commands::fifo_group("g", 3));
         setup::send_fifo(&mut replica, 2, &["a1", "a2"]);
@@ -272,7 +279,7 @@ fn where_very_much_was_abandoned_messages_go_in_steps_and_their_deliveries_with_
     let mut replica = setup::with(commands::group("g", 1));
     setup::check_out_many(&mut replica, 2);
     let before_log_index = replica.next_index();
-    // Out until 1002.
+    // The messages are in flight until 1002 ms.
     let trim = wire::Trim { before_log_index, stored_before_ms: 0, held_since_ms: 1003 };
     let mut left = setup::MANY;
     while let CommandReply::Moved { count } = setup::one(&mut replica, 4, Command::Trim(trim)) {
@@ -283,13 +290,14 @@ fn where_very_much_was_abandoned_messages_go_in_steps_and_their_deliveries_with_
         assert_eq!((progress.commit_offset, trimmed_before(&replica)), (first, 0));
         assert_eq!(setup::bounds(&replica, 1), (first, setup::MANY));
     }
-    assert!((1..setup::MANY).contains(&left), "{left} went with the last one");
+    assert!((1..setup::MANY).contains(&left), "the last trim removed {left} messages");
     assert_eq!(trimmed_before(&replica), before_log_index);
     assert_eq!(setup::bounds(&replica, 1), (setup::MANY, setup::MANY));
     assert!(setup::progress(&replica).inflight.is_empty());
 }
 
-/// Like `setup::with`, with a topic that keeps its messages for a second.
+/// Returns a replica with one consumer group and a single-queue topic whose retention is one
+/// second.
 fn short_lived() -> Replica {
     short_lived_with(1)
 }
@@ -303,7 +311,7 @@ fn short_lived_with(queue_count: u32) -> Replica {
     replica
 }
 
-/// A trim that is of no consequence to topics without a retention of their own.
+/// Applies a trim that affects only topics with a per-topic retention.
 fn trim_expired(replica: &mut Replica, time_ms: u64) {
     setup::one(replica, time_ms, commands::trim(0));
 }
@@ -315,10 +323,10 @@ fn a_topic_may_keep_its_messages_for_a_shorter_time() {
     setup::send(&mut replica, 1500, &["c"]);
     setup::one(&mut replica, 1500, commands::send_at("d", 2100));
     trim_expired(&mut replica, 2000);
-    assert_eq!(setup::bounds(&replica, 1), (0, 3), "a second old: not older");
+    assert_eq!(setup::bounds(&replica, 1), (0, 3), "messages exactly one second old are kept");
     trim_expired(&mut replica, 2001);
     assert_eq!(setup::readable(&replica, 1), [(2, "c".to_owned())]);
-    // The age of what was delayed counts from its delivery.
+    // The age of a delayed message counts from its delivery time.
     setup::one(&mut replica, 2100, commands::fire(2100));
     trim_expired(&mut replica, 3100);
     assert_eq!(setup::readable(&replica, 1), [(3, "d".to_owned())]);
@@ -326,12 +334,12 @@ fn a_topic_may_keep_its_messages_for_a_shorter_time() {
     assert_eq!(setup::bounds(&replica, 1), (4, 4));
     replica.reload();
     assert_eq!(setup::bounds(&replica, 1), (4, 4));
-    assert_eq!(trimmed_before(&replica), 0, "segments stay");
+    assert_eq!(trimmed_before(&replica), 0, "per-topic retention must not free segments");
 }
 
 #[test]
 fn a_topic_with_many_groups_loses_its_messages_in_steps() {
-    // Half of those that one trim looks at, and one more.
+    // Just over half of the budget of one trim, so that each trim covers only one queue.
     const GROUPS: u32 = 501;
     let mut replica = short_lived_with(2);
     let groups = (2..=GROUPS).map(|group_id| commands::group(&format!("g-{group_id}"), 1));
@@ -353,7 +361,8 @@ fn a_topic_with_many_groups_loses_its_messages_in_steps() {
 fn what_a_consumer_holds_outlives_the_retention_of_its_topic() {
     let mut replica = short_lived();
     setup::send(&mut replica, 1000, &["a", "b", "c"]);
-    // Out until 2500, and a second more is left to whoever comes for it.
+    // The message is in flight until 2500 ms, and stays pinned for another second to allow
+    // redelivery.
     let granted = setup::check_out(&mut replica, 1500, commands::fresh(0, 2, &[1]));
     trim_expired(&mut replica, 3500);
     assert_eq!(setup::bounds(&replica, 1), (1, 3));
@@ -361,7 +370,7 @@ fn what_a_consumer_holds_outlives_the_retention_of_its_topic() {
     trim_expired(&mut replica, 3500);
     assert_eq!(setup::bounds(&replica, 1), (3, 3));
     assert_eq!(setup::readable(&replica, DEAD), [(0, "b".to_owned())]);
-    assert_eq!(setup::progress(&replica).next_offset, 3, "it goes on behind what is gone");
+    assert_eq!(setup::progress(&replica).next_offset, 3, "the cursor skips trimmed messages");
 }
 
 #[test]
@@ -380,7 +389,7 @@ fn very_much_that_was_abandoned_there_goes_in_steps() {
     setup::check_out_many(&mut replica, 1000);
     trim_expired(&mut replica, 3001);
     let (min, _) = setup::bounds(&replica, 1);
-    assert!((1..setup::MANY).contains(&min), "{min} went at once");
+    assert!((1..setup::MANY).contains(&min), "the first trim removed {min} messages");
     for _ in 0..10 {
         trim_expired(&mut replica, 3001);
     }

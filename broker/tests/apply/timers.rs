@@ -1,4 +1,5 @@
-//! Delayed messages: never early, never twice, and taken back when a recall says so.
+//! Delayed messages are never delivered early or twice, and can be recalled until they are
+//! delivered.
 
 use raftmq_broker::command::Carried;
 use raftmq_broker::command::Carry;
@@ -47,7 +48,7 @@ fn is_late(reply: &CommandReply) -> bool {
     why.contains("was delivered")
 }
 
-/// Rewrites the record of `timer`.
+/// Returns a command that relocates the record of `timer` to the tail of the log.
 fn carry(timer: wire::Timer, record: &'static str) -> Command {
     let records = vec![Carried { timer, record: record.into(), record_offset: 0 }];
     Command::Carry(Carry { records })
@@ -58,14 +59,15 @@ fn nothing_fires_before_its_time_in_the_log() {
     let mut replica = replica();
     delay(&mut replica, 10, "a", 1_000);
     assert_eq!(next_due_ms(&replica), 1_000);
-    // Whatever the leader asks for.
+    // A timer is not due before the entry's timestamp, even if the leader passes a later
+    // `until_ms`.
     let fired = setup::fired(setup::one(&mut replica, 999, commands::fire(5_000)));
     assert_eq!(fired.late_ms.len(), 0);
     let fired = setup::fired(setup::one(&mut replica, 1_500, commands::fire(999)));
     assert_eq!(fired.late_ms.len(), 0);
     assert!(ids(&replica).is_empty());
     assert_eq!(next_due_ms(&replica), 1_000);
-    // The next leader's clock is behind; the time in the log is not.
+    // The next leader's clock is behind, but the state machine's time never goes backward.
     let fired = setup::fired(setup::one(&mut replica, 200, commands::fire(1_000)));
     assert_eq!(fired.late_ms.len(), 1);
     assert_eq!(ids(&replica), ["a"]);
@@ -117,7 +119,7 @@ fn a_recall_says_what_became_of_the_message() {
     assert_eq!(
         setup::one(&mut replica, 201, commands::recall(&pending)),
         recalled("a"),
-        "repeated"
+        "a duplicate recall is idempotent"
     );
     replica.reload();
     assert_eq!(setup::one(&mut replica, 202, commands::recall(&pending)), recalled("a"));
@@ -128,7 +130,7 @@ fn a_recall_says_what_became_of_the_message() {
     assert!(matches!(never, CommandReply::Rejected(Rejection::NotPending(_))) && !is_late(&never));
     let fired = setup::fired(setup::one(&mut replica, 2_000, commands::fire(2_000)));
     assert_eq!(fired.late_ms.len(), 0);
-    assert_eq!(ids(&replica), ["b"], "what was recalled never comes");
+    assert_eq!(ids(&replica), ["b"], "a recalled message is never delivered");
 }
 
 #[test]
@@ -157,7 +159,7 @@ fn recall_and_fire_in_one_entry_agree() {
     assert_eq!(ids(&replica), ["b"]);
 }
 
-/// The hour in which it is forgotten that something was recalled does not depend on retention.
+/// The record of a recall expires at a fixed time, whether or not retention has deleted it yet.
 #[test]
 fn a_recall_long_after_the_time_is_answered_the_same_with_a_trim_and_without() {
     let answers = [false, true].map(|trims| {
@@ -178,15 +180,15 @@ fn carrying_keeps_the_timer_and_its_handle() {
     let (a, b) = (delay(&mut replica, 10, "a", 1_000), delay(&mut replica, 11, "b", 1_000));
     let at = replica.next_index();
     replica.apply(20, &[carry(a, "a"), carry(b, "b")]);
-    // A second time, as years pass.
+    // A timer with a very long delay is relocated more than once.
     let again = replica.next_index();
     replica.apply(30, &[carry(b, "b"), carry(a, "a")]);
     {
         let state = replica.state.read();
         let view = state.view(&replica.store);
         assert_eq!(view.timers().iter().map(|it| it.0).collect::<Vec<_>>(), [a, b]);
-        assert!(view.timers_in_log_before(again).is_empty(), "{at} was left behind");
-        assert_eq!(view.timers_in_log_before(again + 1), [b, a], "in the order of the log");
+        assert!(view.timers_in_log_before(again).is_empty(), "a timer still points to entry {at}");
+        assert_eq!(view.timers_in_log_before(again + 1), [b, a], "timers are listed in log order");
     }
     setup::one(&mut replica, 40, commands::trim(again));
     replica.reload();
@@ -196,7 +198,7 @@ fn carrying_keeps_the_timer_and_its_handle() {
     let state = replica.state.read();
     let view = state.view(&replica.store);
     let (_, entry) = view.queues(1)[0].messages[0];
-    assert_eq!(entry.log_index, again, "what is read is the carried record");
+    assert_eq!(entry.log_index, again, "the index must point to the relocated record");
 }
 
 #[test]
@@ -219,7 +221,7 @@ fn a_deleted_topic_takes_its_delayed_messages_with_it() {
     let delete = Command::DeleteTopic(wire::DeleteTopic { name: "t".to_owned() });
     let replies = replica.apply(100, &[delete, commands::topic("t", 1), commands::fire(100)]);
     assert_eq!(setup::fired(replies[2].clone()).late_ms.len(), 0);
-    assert!(setup::readable(&replica, 2).is_empty(), "the new one of that name is another");
+    assert!(setup::readable(&replica, 2).is_empty(), "the recreated topic must be empty");
     let late = setup::one(&mut replica, 101, commands::recall(&timer));
     assert!(matches!(late, CommandReply::Rejected(_)));
     let fired = setup::fired(setup::one(&mut replica, 300, commands::fire(300)));
@@ -232,7 +234,7 @@ fn a_repeated_delayed_send_is_one_message() {
     let mut replica = replica();
     let timer = delay(&mut replica, 10, "a", 1_000);
     let again = setup::sent(setup::one(&mut replica, 20, commands::send_at("a", 2_000)));
-    assert_eq!((again[0].repeated, again[0].timer), (true, Some(timer)), "and its handle is good");
+    assert_eq!((again[0].repeated, again[0].timer), (true, Some(timer)), "same recall handle");
     setup::one(&mut replica, 1_000, commands::fire(1_000));
     let again = setup::sent(setup::one(&mut replica, 1_001, commands::send_at("a", 2_000)));
     assert_eq!((again[0].repeated, again[0].offset, again[0].timer), (true, 0, None));
@@ -251,7 +253,8 @@ fn a_restart_knows_when_the_next_one_is_due() {
     assert_eq!(ids(&replica), ["b"]);
 }
 
-/// Delivered at its time, not at the time it was sent: retention and filters by time go by that.
+/// Retention and time-based filters use the store time, so it must be the delivery time rather than
+/// the send time.
 #[test]
 fn a_delayed_message_is_stored_when_it_is_delivered() {
     let mut replica = replica();

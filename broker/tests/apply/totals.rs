@@ -12,7 +12,7 @@ const DAY_MS: u64 = 24 * 3_600_000;
 fn totals_of_the_day_survive_a_restart() {
     let mut replica = setup::with(commands::group("g", 3));
     setup::send(&mut replica, 10, &["a", "b"]);
-    // `b` is a duplicate: it does not count.
+    // The second `b` is a duplicate and is not counted.
     setup::send(&mut replica, 11, &["b", "c"]);
     let count = wire::Renew { messages_out: 2, ..Default::default() };
     setup::one(&mut replica, DAY_MS, Command::Renew(count));

@@ -1,4 +1,5 @@
-//! A transaction ends exactly once, and whoever asks is told how.
+//! Transactional messages: a transaction ends exactly once, and later commits or rollbacks return
+//! the original outcome.
 
 use raftmq_broker::command::Carried;
 use raftmq_broker::command::Carry;
@@ -18,7 +19,7 @@ use crate::replica::Replica;
 use crate::replica::commands;
 use crate::setup;
 
-/// With a half message that is checked at 1000.
+/// Returns a replica with half message `x`, whose first transaction check is due at 1000 ms.
 fn replica() -> Replica {
     let mut replica = setup::with(commands::group("g", 3));
     let sent = setup::sent(setup::one(&mut replica, 10, commands::send_half("x", 1_000)));
@@ -111,7 +112,7 @@ fn half_and_decisions_in_one_entry() {
     let hows: Vec<How> = [1, 2, 4, 5].iter().map(|at: &usize| how(replies[*at].clone())).collect();
     assert_eq!(hows, [How::Committed, How::Committed, How::RolledBack, How::RolledBack]);
     assert_eq!(setup::readable(&replica, 1), [(0, "y".to_owned())]);
-    assert_eq!(pending(&replica), 1, "x");
+    assert_eq!(pending(&replica), 1, "only x is pending");
 }
 
 #[test]
@@ -123,7 +124,7 @@ fn producers_are_asked_so_often_and_then_it_is_given_up() {
         assert_eq!(fired.checks.len(), 1, "at {time_ms}");
         assert_eq!(replica.read(&fired.checks[0].entry), "x");
         assert!(fired.given_up.is_empty());
-        assert_eq!(fire(&mut replica, time_ms + 99), Fired::default(), "not before the interval");
+        assert_eq!(fire(&mut replica, time_ms + 99), Fired::default(), "no check is due yet");
         replica.reload();
     }
     let fired = fire(&mut replica, 1_200);
@@ -141,7 +142,7 @@ fn two_fires_in_one_entry_ask_once() {
     let checks: Vec<usize> =
         replies.into_iter().map(|reply| setup::fired(reply).checks.len()).collect();
     assert_eq!(checks, [1, 0]);
-    assert_eq!(fire(&mut replica, 5_100).checks.len(), 1, "an interval after it was asked");
+    assert_eq!(fire(&mut replica, 5_100).checks.len(), 1, "the next check is due one interval later");
 }
 
 #[test]
@@ -153,7 +154,7 @@ fn decision_and_check_in_one_entry_agree() {
     replica.apply(2_000, &[commands::send_half("y", 3_000)]);
     let replies = replica.apply(3_000, &[commands::fire(3_000), commands::end("y", Rollback)]);
     assert_eq!(setup::fired(replies[0].clone()).checks.len(), 1);
-    assert_eq!(fire(&mut replica, 9_000), Fired::default(), "its next check went with it");
+    assert_eq!(fire(&mut replica, 9_000), Fired::default(), "the rollback cancels the next check");
     assert_eq!(pending(&replica), 0);
 }
 
@@ -170,7 +171,7 @@ fn what_is_not_known_is_refused() {
     setup::one(&mut replica, 20, commands::end("x", Commit));
     let window = ENDED_WINDOW_MS;
     let reply = setup::one(&mut replica, 20 + window, commands::end("x", Commit));
-    assert_eq!(how(reply), How::Committed, "a day later");
+    assert_eq!(how(reply), How::Committed, "the outcome is retained for a day");
     let two_hours = 7_200_000;
     for trims in [false, true] {
         if trims {
@@ -215,7 +216,7 @@ fn a_half_message_of_a_deleted_topic_is_gone() {
     );
 }
 
-/// The id is forgotten after ten minutes; a half message may wait for longer.
+/// A half message can stay pending for longer than the ten-minute deduplication window.
 #[test]
 fn a_pending_transaction_does_not_begin_again() {
     let mut replica = setup::with(commands::group("g", 3));

@@ -1,4 +1,5 @@
-//! A deleted topic can be restored until it is purged, with what retention has kept of it.
+//! A deleted topic can be restored until it is purged. It keeps the messages that retention has not
+//! trimmed.
 
 use raftmq_broker::command::Carried;
 use raftmq_broker::command::Carry;
@@ -15,7 +16,7 @@ const TOPIC_TABLE: u8 = 1;
 const INDEX_TABLE: u8 = 3;
 const PROGRESS_TABLE: u8 = 5;
 
-/// The command as the leader proposes it, with the random id of a topic.
+/// Attaches a topic's random ID to `command`, as the leader does before it proposes the command.
 fn with_id(id: u64, command: Command) -> Command {
     Command::At(Box::new(command), wire::Times { id, ..Default::default() })
 }
@@ -24,12 +25,12 @@ fn delete(name: &str) -> Command {
     Command::DeleteTopic(wire::DeleteTopic { name: name.to_owned() })
 }
 
-/// Restores topic 1.
+/// Returns a command that restores topic 1 under `name`.
 fn undelete(name: &str) -> Command {
     with_id(7, Command::UndeleteTopic(wire::UndeleteTopic { topic_id: 1, name: name.to_owned() }))
 }
 
-/// Topic 1, called `t`, and consumer group 1.
+/// Returns a replica with topic 1, named `t`, and consumer group 1.
 fn start() -> Replica {
     let mut replica = Replica::new();
     replica.apply(1, &[with_id(7, commands::topic("t", 1)), commands::group("g", 3)]);
@@ -61,7 +62,7 @@ fn messages_and_offsets_come_back_under_another_name_as_far_as_retention_has_kep
         assert_eq!(setup::bounds(&replica, 1), (1, 3));
         assert_eq!(setup::progress(&replica).next_offset, 2);
 
-        // Retention finds the topic again.
+        // Retention applies to the restored topic again.
         let end = replica.next_index();
         setup::one(&mut replica, 18, commands::trim(end));
         assert_eq!(setup::bounds(&replica, 1), (3, 3));

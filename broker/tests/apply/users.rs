@@ -1,4 +1,4 @@
-//! Users and their policies are kept as the leader decided, unless somebody else was faster.
+//! User management: creation, deletion, and updates that are conditional on the user's revision.
 
 use raftmq_broker::command::Command;
 use raftmq_broker::state::CommandReply;

@@ -1,6 +1,10 @@
-//! A broker group of several nodes in this process, on real sockets and files.
+//! Test harness that runs a broker group inside the test process, on real sockets and files.
+//!
+//! `Cluster` starts and stops the nodes. Its methods identify a node by a zero-based index, which
+//! is the node ID minus one. The free functions build and send gRPC client requests. Tests need the
+//! multi-threaded runtime, because dropping a `Cluster` blocks until its nodes have stopped.
 
-#![allow(dead_code, reason = "each test binary uses some of it")]
+#![allow(dead_code, reason = "each test binary uses only some of the helpers")]
 
 use std::net::Ipv4Addr;
 use std::net::SocketAddr;
@@ -26,7 +30,8 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tonic::transport::Channel;
 
-/// Longest wait for anything. Nothing that works comes near it, also on a slow machine with other work.
+/// The timeout for every wait in a test. Working code stays far below it, even on a slow and busy
+/// machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Prints a latency. Tests never assert on it: `benchmarks/limits.sh` compares it with its row in
@@ -35,7 +40,8 @@ pub fn report_latency(name: &str, latency: Duration) {
     println!("measured {name}_ms {}", latency.as_millis());
 }
 
-/// Addresses and data of the nodes; nodes may be down.
+/// An in-process broker group. A stopped node keeps its configuration and data, and its entry in
+/// `nodes` is `None`.
 pub struct Cluster {
     pub configs: Vec<Config>,
     pub nodes: Vec<Option<Broker>>,
@@ -49,7 +55,8 @@ impl Cluster {
         Self::start_with(count, |_| ()).await
     }
 
-    /// Starts `count` nodes whose configuration `change` has changed.
+    /// Starts `count` nodes, each with its configuration adjusted by `change`, and waits until they
+    /// have a leader.
     pub async fn start_with(count: u64, change: impl Fn(&mut Config)) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let hosts: Vec<Ipv4Addr> = (0..count).map(|_| new_host()).collect();
@@ -89,7 +96,7 @@ impl Cluster {
         self.nodes[number] = Some(self.try_to_start(number).await.unwrap());
     }
 
-    /// Starts a node that may refuse to, and is not one of `nodes`.
+    /// Tries to start a node and returns it without adding it to `nodes`.
     pub async fn try_to_start(&self, number: usize) -> Result<Broker, StartError> {
         Broker::start(self.configs[number].clone(), self.metrics.clone()).await
     }
@@ -100,7 +107,7 @@ impl Cluster {
         }
     }
 
-    /// Stops all nodes that are up, without handing leadership over.
+    /// Stops all running nodes without transferring leadership.
     pub async fn stop_all(&mut self) {
         let up = self.nodes.iter_mut().filter_map(Option::take);
         futures::future::join_all(up.map(Broker::stop)).await;
@@ -108,7 +115,7 @@ impl Cluster {
 
     pub async fn ready(&self) {
         for node in self.nodes.iter().flatten() {
-            tokio::time::timeout(PATIENCE, node.ready()).await.expect("no leader in time");
+            tokio::time::timeout(PATIENCE, node.ready()).await.expect("timed out waiting for a leader");
         }
     }
 
@@ -116,7 +123,7 @@ impl Cluster {
         &self.configs[number].data_dir
     }
 
-    /// Where clients connect.
+    /// Returns the address that the node advertises to clients.
     pub fn address(&self, number: usize) -> &str {
         &self.configs[number].client_advertise
     }
@@ -131,12 +138,12 @@ impl Cluster {
         AdminClient::new(connect(address).await)
     }
 
-    /// Where a node that is up has its HTTP port.
+    /// Returns the HTTP address of a running node.
     pub fn http_address(&self, number: usize) -> SocketAddr {
         self.nodes[number].as_ref().unwrap().http_address()
     }
 
-    /// The answer of the HTTP port, with its headers.
+    /// Sends a GET request to the node's HTTP port and returns the raw response, including headers.
     pub async fn http_get(&self, number: usize, path: &str) -> String {
         let mut stream = TcpStream::connect(&self.configs[number].http_listen).await.unwrap();
         stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
@@ -151,7 +158,7 @@ impl Cluster {
         response.into_inner().members.into_iter().filter_map(|member| member.status).collect()
     }
 
-    /// Number (from 0) of the node that leads.
+    /// Waits for a leader and returns its zero-based index.
     pub async fn leader(&self) -> usize {
         let up = self.nodes.iter().position(Option::is_some).unwrap();
         for _ in 0..600 {
@@ -161,7 +168,7 @@ impl Cluster {
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        panic!("no leader in time");
+        panic!("timed out waiting for a leader");
     }
 
     pub async fn create(&self, topic: &str, group: &str) {
@@ -172,14 +179,14 @@ impl Cluster {
         admin.create_group(group).await.unwrap();
     }
 
-    /// How many messages of a topic retention has kept. Asks this node.
+    /// Returns the number of retained messages in `topic`, queried through node `number`.
     pub async fn kept(&self, number: usize, topic: &str) -> u64 {
         let request = wire::DescribeTopicRequest { name: topic.into(), this_node: false };
         let topic = self.admin(number).await.describe_topic(request).await.unwrap().into_inner();
         topic.queues.iter().map(|queue| queue.max_offset - queue.min_offset).sum()
     }
 
-    /// Waits until all nodes that are up have applied the same and agree on the state.
+    /// Waits until all running nodes have the same applied index and state hash.
     pub async fn agree(&self) {
         let up = self.nodes.iter().position(Option::is_some).unwrap();
         let mut last = Vec::new();
@@ -194,11 +201,12 @@ impl Cluster {
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        panic!("the nodes do not agree: {last:#?}");
+        panic!("the nodes did not converge: {last:#?}");
     }
 }
 
-/// A node that writes to a directory that is gone ends the process, and with it the tests beside this one.
+/// Stops the nodes before their directory is deleted. A node that writes to a deleted directory
+/// exits the process, which would abort all concurrent tests.
 impl Drop for Cluster {
     fn drop(&mut self) {
         let long_writes: u64 = self.nodes.iter().flatten().map(Broker::long_write_count).sum();
@@ -210,7 +218,7 @@ impl Drop for Cluster {
     }
 }
 
-/// A request as a client sends it.
+/// Wraps `message` in a gRPC request with a client ID and a timeout.
 pub fn request<T>(message: T, timeout: Duration) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.metadata_mut().insert("x-mq-client-id", "test@1".parse().unwrap());
@@ -242,7 +250,7 @@ pub async fn send(
     client.send_message(request(message, PATIENCE)).await.unwrap().into_inner()
 }
 
-/// One receive with an invisible duration of 10 s.
+/// Sends one receive request for up to 32 messages, with an invisible duration of 10 s.
 pub async fn receive(
     client: &mut MessagingServiceClient<Channel>,
     topic: &str,
@@ -306,8 +314,8 @@ async fn connect(address: String) -> Channel {
     tonic::transport::Endpoint::from_shared(address).unwrap().connect().await.unwrap()
 }
 
-/// An address in 127.0.0.0/8 that no other node has, of this process or another one: its ports are free, also when
-/// it is restarted.
+/// Returns an address in 127.0.0.0/8 that no other node uses, in this process or in another. The
+/// node's ports are therefore free, even after a restart.
 fn new_host() -> Ipv4Addr {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let number =

@@ -1,4 +1,4 @@
-//! Access control on real nodes: who gets in, and how soon a policy counts everywhere.
+//! Tests of authentication and authorization, and of how fast policy changes reach every node.
 
 use std::time::Duration;
 use std::time::Instant;
@@ -33,7 +33,7 @@ fn credentials(name: &str) -> Credentials {
     Credentials { access_key: name.to_owned(), secret_key: format!("secret-of-{name}") }
 }
 
-/// A request of a client that this user has.
+/// Returns a request that user `name` has signed, with a client ID that belongs to this user.
 fn by<T>(name: &str, message: T) -> Request<T> {
     let mut request = cluster::request(message, PATIENCE);
     let client_id = format!("{name}@1").parse().unwrap();
@@ -47,16 +47,17 @@ fn user(name: &str, is_super: bool) -> wire::CreateUserRequest {
     wire::CreateUserRequest { name: name.to_owned(), secret, is_super, disabled: false }
 }
 
-/// Asks until the answer is yes.
+/// Polls `ask` until it returns true.
 async fn until(mut ask: impl AsyncFnMut() -> bool) {
     let started = Instant::now();
     while !ask().await {
-        assert!(started.elapsed() < PATIENCE, "it did not come");
+        assert!(started.elapsed() < PATIENCE, "timed out waiting for the condition");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
-/// Three nodes with a topic `t`, a consumer group `g`, and users `app` and `other` without policies.
+/// Starts three nodes with a topic `t`, a consumer group `g`, and the users `app` and `other`, who
+/// have no policies.
 async fn start() -> Cluster {
     start_with(3, |_| ()).await
 }
@@ -81,7 +82,8 @@ async fn start_with(count: u64, change: impl Fn(&mut Config)) -> Cluster {
     cluster
 }
 
-/// Allows a user something, or takes all policies for this resource back.
+/// Replaces the user's policies for `resource` with one that allows `action`, or removes them if
+/// `action` is `None`.
 async fn allow(cluster: &Cluster, user: &str, resource: &str, action: Option<&str>) {
     let policy = |action: &str| wire::Policy {
         resource: resource.to_owned(),
@@ -96,7 +98,7 @@ async fn allow(cluster: &Cluster, user: &str, resource: &str, action: Option<&st
     cluster.admin(0).await.update_policies(by("admin", update)).await.unwrap();
 }
 
-/// What a classic client of this user is answered.
+/// Sends a remoting request signed by user `name`, and returns the response.
 async fn ask(cluster: &Cluster, name: &str, request: Frame) -> Frame {
     let mut connection = TcpStream::connect(cluster.address(0)).await.unwrap();
     let request = credentials(name).sign_frame(request);
@@ -146,7 +148,8 @@ async fn a_client_is_not_taken_for_a_peer() {
         assert_eq!(code(&answer.get_ref().status), Code::Unauthorized);
     }
 
-    // The service that believes what it is told about a caller is on the peer port only.
+    // The service that trusts the forwarded identity of a caller is available only on the peer
+    // port.
     let config = &cluster.configs[0];
     for (address, expected) in
         [(&config.client_listen, Grpc::Unimplemented), (&config.peer_listen, Grpc::Ok)]
@@ -161,7 +164,8 @@ async fn a_client_is_not_taken_for_a_peer() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_has_no_policy_gets_nowhere_in_any_protocol() {
-    /// Addresses, the end of a client, the syntax of a filter: for every user.
+    /// The requests that every user may send: get the broker addresses, unregister a client, and
+    /// validate a filter.
     const OPEN: [i32; 3] =
         [codes::GET_BROKER_CLUSTER_INFO, codes::UNREGISTER_CLIENT, codes::CHECK_CLIENT_CONFIG];
     let cluster = start().await;
@@ -183,9 +187,9 @@ async fn who_has_no_policy_gets_nowhere_in_any_protocol() {
     for code in (1..400).chain(3001..3011).chain(200_050..200_060) {
         let request = Frame::request(code).with("bname", "broker-a.0").with("topic", "t");
         let request = request.with("consumerGroup", "g").with("group", "g").with("groupName", "g");
-        // A transaction that is not to end yet concerns no topic.
+        // Request a commit, because leaving a transaction undecided needs no topic permission.
         let request = request.with("commitOrRollback", "8");
-        // Large enough to be hashed apart from other requests.
+        // The body is large enough that the broker hashes it separately from other requests.
         let request = request.with_body(vec![0; 64 << 10]);
         let signed = credentials("app").sign_frame(request.clone());
         for (request, is_open) in [(request, false), (signed, OPEN.contains(&code))] {
@@ -194,12 +198,12 @@ async fn who_has_no_policy_gets_nowhere_in_any_protocol() {
             assert!(is_open || answer.code == codes::NO_PERMISSION, "{code}: {answer:?}");
         }
     }
-    // Older Java clients ask for it again and again: the audit log is not to fill with that.
+    // Older Java clients poll this route constantly. Denying it would flood the audit log.
     let route = Frame::request(codes::GET_ROUTEINFO_BY_TOPIC).with("topic", "TBW102");
     assert_eq!(ask(&cluster, "app", route).await.code, codes::TOPIC_NOT_EXIST);
 }
 
-/// `mqadmin` asks each of the three broker names of a group of nodes.
+/// `mqadmin` sends the request to each of the three broker names of a broker group.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_creates_a_group_at_each_broker_name_need_not_be_allowed_to_change_it() {
     let cluster = start_with(1, |_| ()).await;
@@ -238,7 +242,7 @@ async fn classic_tools_create_disabled_users_and_edit_what_they_were_shown() {
     assert_eq!(acl["policies"][0]["entries"][0]["sourceIps"], json!([]), "{acl}");
 }
 
-/// Who may send to the `t` of a namespace may not send to that of everybody, and the other way round.
+/// Permission to send to `t` in a namespace does not cover `t` outside of it, and vice versa.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_policy_names_topics_with_their_namespace() {
     let cluster = start().await;
@@ -266,7 +270,8 @@ async fn a_policy_names_topics_with_their_namespace() {
     }
 }
 
-/// Operators put a dead letter back into the topic that it names.
+/// A redrive moves a dead letter to the topic that the message names, so that name must be
+/// authorized.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_retry_comes_from_a_topic_that_its_consumer_may_read() {
     let cluster = start().await;
@@ -372,7 +377,7 @@ async fn a_follower_gives_a_client_id_back_when_the_leader_knows_its_owner() {
     until(async || is_taken(follower, "other").await).await;
     let taken = Instant::now();
     until(async || is_taken(follower, "app").await).await;
-    // After 25 s of silence the id would be free anyway.
+    // After 25 s without a heartbeat, the ID would be released anyway.
     assert!(taken.elapsed() < Duration::from_secs(20));
 }
 
@@ -400,7 +405,7 @@ async fn the_last_super_user_cannot_be_taken_away() {
     assert_eq!(refused.code(), Grpc::FailedPrecondition, "{refused}");
     admin.create_user(by("admin", user("second", true))).await.unwrap();
     admin.update_user(disable()).await.unwrap();
-    // The user of the configuration is there, and would stay disabled.
+    // The configured first user still exists, so it would not be recreated and would stay disabled.
     let delete = || by("second", wire::DeleteUserRequest { name: "second".into() });
     until(async || {
         let refused = admin.delete_user(delete()).await.unwrap_err();
@@ -423,11 +428,11 @@ async fn the_configured_super_user_is_created_whenever_there_is_none() {
     }
 }
 
-/// A connection on which a pull of this super user waits for messages in the first queue of a topic.
+/// Returns a connection on which super user `name` is long polling the first queue of `topic`.
 async fn waiting_pull(cluster: &Cluster, name: &str, topic: &str) -> TcpStream {
     let pull = Frame::request(codes::PULL_MESSAGE).with("bname", "broker-a.0").with("queueId", 0);
     let pull = pull.with("topic", topic).with("consumerGroup", "g").with("subscription", "*");
-    // It waits, and says its filter.
+    // The flags enable long polling and mark the request as containing a subscription.
     let pull = pull.with("sysFlag", 6).with("suspendTimeoutMillis", 20_000);
     let look = Frame::request(codes::GET_BROKER_CLUSTER_INFO);
     let mut waiting = TcpStream::connect(cluster.address(0)).await.unwrap();
@@ -465,7 +470,7 @@ async fn a_pull_that_waits_gets_no_messages_once_its_user_has_another_key() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pull_that_waits_keeps_nobody_out_of_a_full_port() {
-    // With so few descriptors, a port takes 16 connections.
+    // With so few file descriptors, a port accepts only 16 connections.
     let cluster = start_with(1, |config| config.descriptors = 1).await;
     let _waiting = waiting_pull(&cluster, "admin", "t").await;
 
@@ -476,6 +481,6 @@ async fn a_pull_that_waits_keeps_nobody_out_of_a_full_port() {
     let last = newcomers.last_mut().unwrap();
     last.write_all(&Frame::request(codes::GET_BROKER_CLUSTER_INFO).encode()).await.unwrap();
     let answer = tokio::time::timeout(Duration::from_secs(15), read_frame(last, |_| true)).await;
-    let answer = answer.expect("a newcomer waits for the pull").unwrap().unwrap();
+    let answer = answer.expect("the long poll blocks a new connection").unwrap().unwrap();
     assert_eq!(answer.code, codes::NO_PERMISSION);
 }

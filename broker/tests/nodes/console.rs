@@ -1,4 +1,5 @@
-//! The JSON API of real nodes: what it does at any node, and for whom.
+//! Tests of the HTTP JSON API: its operations, and its access control with and without
+//! authentication.
 
 use std::time::Duration;
 use std::time::Instant;
@@ -15,10 +16,10 @@ use tokio::net::TcpStream;
 use crate::cluster::Cluster;
 use crate::cluster::PATIENCE;
 
-/// Status, headers and body of an answer.
+/// The status code, headers and JSON body of an HTTP response.
 struct Answer(u16, String, Value);
 
-/// Sends a request such as `GET /v1/topics`, with headers that end with a line break.
+/// Sends a request such as `GET /v1/topics`. Each line of `headers` must end with CRLF.
 async fn ask(cluster: &Cluster, number: usize, request: &str, headers: &str, body: &str) -> Answer {
     let mut stream = TcpStream::connect(cluster.http_address(number)).await.unwrap();
     let length = body.len();
@@ -31,7 +32,7 @@ async fn ask(cluster: &Cluster, number: usize, request: &str, headers: &str, bod
     Answer(status, headers.to_owned(), serde_json::from_str(body).unwrap_or_default())
 }
 
-/// The same for what must succeed.
+/// Sends a request with a JSON body, asserts status 200, and returns the response body.
 async fn done(cluster: &Cluster, number: usize, request: &str, body: &Value) -> Value {
     let body = if body.is_null() { String::new() } else { body.to_string() };
     let Answer(status, _, answer) = ask(cluster, number, request, "", &body).await;
@@ -70,7 +71,7 @@ async fn a_follower_does_everything_with_plain_requests() {
     let overview = done(&cluster, node, "GET /v1/overview", &Value::Null).await;
     assert_eq!(overview["cluster"]["members"].as_array().unwrap().len(), 3);
     assert!(overview["send_ms"].is_number() && overview["leader_since_ms"] != 0, "{overview}");
-    // Pages may be 2 s old.
+    // Topic listings may be up to 2 s stale.
     let started = Instant::now();
     let page = loop {
         let page = done(&cluster, node, "GET /v1/topics?search=ORD", &Value::Null).await;
@@ -161,10 +162,10 @@ async fn browsers_sign_in_and_programs_send_their_keys() {
     });
     let cluster = cluster.await;
     let basic = format!("Authorization: Basic {}\r\n", STANDARD.encode("admin:a secret:key"));
-    // The first user is created by the leader.
+    // Wait until the leader has created the first user.
     let started = Instant::now();
     while ask(&cluster, 0, "GET /v1/users", &basic, "").await.0 != 200 {
-        assert!(started.elapsed() < PATIENCE, "there is no user");
+        assert!(started.elapsed() < PATIENCE, "the first user was not created");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert_eq!(ask(&cluster, 0, "GET /v1/topics", "", "").await.0, 401);

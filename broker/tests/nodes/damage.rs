@@ -1,4 +1,4 @@
-//! Files of a node that are damaged or gone: the node gets back what it lacks and is whole again.
+//! Tests of recovery from corrupt or missing files, both from peers and on a single node.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt;
@@ -23,7 +23,7 @@ use crate::cluster::message;
 
 const BODY_BYTES: usize = 10_000;
 
-/// Defines one test for each way to damage the data directory of a stopped node.
+/// Defines one test for each way to corrupt the data directory of a stopped node.
 macro_rules! damage_tests {
     ($check:ident: $($name:ident => $damage:expr,)*) => {
         $(
@@ -68,12 +68,12 @@ fn remove(path: &Path) {
     if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) }.unwrap();
 }
 
-/// Flips a bit in the middle.
+/// Flips a bit in the middle of a file.
 fn flip(path: &Path) {
     flip_after(path, 2);
 }
 
-/// Flips a bit after this many quarters of a file.
+/// Flips a bit at `quarters` quarters of the file's length.
 fn flip_after(path: &Path, quarters: usize) {
     let mut bytes = std::fs::read(path).unwrap();
     let place = bytes.len() / 4 * quarters;
@@ -88,20 +88,20 @@ fn files(directory: &Path) -> Vec<PathBuf> {
     paths
 }
 
-/// Files with entries of the log, the oldest first.
+/// Returns the paths of the log segments, oldest first.
 pub(super) fn segments(data: &Path) -> Vec<PathBuf> {
     let mut paths = files(&data.join("log"));
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "log"));
     paths
 }
 
-/// Everything that the group has kept can be read from this node when it leads.
+/// Transfers leadership to node `number`, and asserts that it serves every retained message.
 async fn holds_every_message(cluster: &Cluster, number: usize, group: &str) {
-    wait_for("it leads", async || {
+    wait_for("the node is the leader", async || {
         let leader = cluster.leader().await;
         let request =
             wire::TransferLeaderCommand { to_node_id: number as u64 + 1, ..Default::default() };
-        // Refused until the leader has made it a voter again.
+        // The transfer is rejected until the leader has made the node a voter again.
         let _ = cluster.admin(leader).await.transfer_leader(request).await;
         leader == number
     })
@@ -109,7 +109,7 @@ async fn holds_every_message(cluster: &Cluster, number: usize, group: &str) {
     let group_request = wire::CreateGroupRequest { name: group.into(), ..Default::default() };
     cluster.admin(number).await.create_group(group_request).await.unwrap();
     let kept = cluster.kept(number, "t").await;
-    assert!(kept > 30, "{kept} messages are kept");
+    assert!(kept > 30, "only {kept} messages are retained");
     let (mut client, mut read) = (cluster.client(number).await, 0);
     wait_for("every retained message is read", async || {
         let messages = cluster::receive(&mut client, "t", group, Duration::ZERO).await;
@@ -121,7 +121,7 @@ async fn holds_every_message(cluster: &Cluster, number: usize, group: &str) {
     .await;
 }
 
-/// Whether `condition` holds for the status of a node as that node tells it.
+/// Returns whether `condition` holds for the status that node `number` reports for itself.
 async fn status(
     cluster: &Cluster,
     number: usize,
@@ -134,12 +134,13 @@ async fn status(
 async fn wait_for(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let started = std::time::Instant::now();
     while !condition().await {
-        assert!(started.elapsed() < cluster::PATIENCE, "not in time: {what}");
+        assert!(started.elapsed() < cluster::PATIENCE, "timed out waiting until {what}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// A group whose retention soon deletes the beginning of the log, so that no node can make its tables from it.
+/// Starts a broker group whose retention soon deletes the start of the log, so that no node can
+/// rebuild its state store from the log alone.
 async fn start_trimming(nodes: u64) -> Cluster {
     let cluster = Cluster::start_with(nodes, |config| {
         config.segment_bytes = 64 << 10;
@@ -160,7 +161,7 @@ async fn send_80(cluster: &Cluster, round: usize) {
     }
 }
 
-/// Damages a follower, and asserts that it becomes a voter again and can serve every message.
+/// Corrupts a follower, and asserts that it becomes a voter again and can serve every message.
 async fn assert_recovers_from_peers(damage: fn(&Path)) {
     let mut cluster = start_trimming(3).await;
     let victim = (cluster.leader().await + 1) % 3;
@@ -184,7 +185,8 @@ async fn assert_recovers_from_peers(damage: fn(&Path)) {
     assert!(sizes.iter().all(|bytes| *bytes < 128 << 10), "{sizes:?}");
 }
 
-/// A wrong mount or copy. They are ahead of the log, which must not look as if it had lost entries.
+/// Simulates a wrong mount or copy. The foreign state is ahead of the log, which the node must not
+/// mistake for lost log entries.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_does_not_use_the_tables_or_snapshots_of_another_group() {
     let mut cluster = start_trimming(3).await;
@@ -215,7 +217,7 @@ async fn a_node_does_not_use_the_tables_or_snapshots_of_another_group() {
         }
 
         cluster.start_node(victim).await;
-        wait_for("it is the node that it was", async || {
+        wait_for("the node has its previous volume ID", async || {
             status(&cluster, victim, |status| status.volume_id == before.volume_id).await
         })
         .await;
@@ -224,7 +226,8 @@ async fn a_node_does_not_use_the_tables_or_snapshots_of_another_group() {
     }
 }
 
-/// Snapshots share files with the tables, so the leader would offer the same damage again and again.
+/// Snapshots share files with the state store, so the leader could offer the same corrupt snapshot
+/// forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_emptied_node_comes_back_although_the_tables_of_the_leader_are_damaged() {
     let mut cluster = start_trimming(3).await;
@@ -242,7 +245,7 @@ async fn an_emptied_node_comes_back_although_the_tables_of_the_leader_are_damage
     let mut tables = files(&files(&cluster.data(leader).join("state")).pop().unwrap());
     tables.retain(|path| path.extension().is_some_and(|extension| extension == "sst"));
     tables.sort_by_key(|path| path.metadata().unwrap().len());
-    // In place: a link to the same file has the same damage.
+    // Modify the file in place, so that its hard links in snapshots are corrupt too.
     let table = std::fs::OpenOptions::new().read(true).write(true).open(tables.pop().unwrap());
     let (table, mut byte) = (table.unwrap(), [0]);
     let middle = table.metadata().unwrap().len() / 2;
@@ -250,7 +253,7 @@ async fn an_emptied_node_comes_back_although_the_tables_of_the_leader_are_damage
     table.write_all_at(&[byte[0] ^ 1], middle).unwrap();
 
     cluster.start_node(victim).await;
-    wait_for("it is a voter again", async || {
+    wait_for("the node is a voter again", async || {
         status(&cluster, victim, |status| status.membership == "voter").await
     })
     .await;
@@ -267,7 +270,7 @@ async fn a_node_that_is_alone_makes_damaged_tables_again() {
     cluster.stop_node(0).await;
     let mut tables = files(&files(&cluster.data(0).join("state")).pop().unwrap());
     tables.retain(|path| path.extension().is_some_and(|extension| extension == "sst"));
-    // In place: a link to the same file has the same damage.
+    // Modify the files in place, so that their hard links in snapshots are corrupt too.
     for path in &tables {
         std::fs::OpenOptions::new().write(true).open(path).unwrap().set_len(100).unwrap();
     }
@@ -276,7 +279,7 @@ async fn a_node_that_is_alone_makes_damaged_tables_again() {
     holds_every_message(&cluster, 0, "g-0").await;
 }
 
-/// Its tables are all that says what the right log holds.
+/// The state store is the only description of the contents of the correct log.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_alone_keeps_its_tables_beside_the_log_of_another_group() {
     let (mut cluster, mut other) = (start_trimming(1).await, Cluster::start(1).await);
@@ -298,7 +301,8 @@ async fn a_node_that_is_alone_keeps_its_tables_beside_the_log_of_another_group()
     holds_every_message(&cluster, 0, "g-0").await;
 }
 
-/// The disk of the log is not mounted, for example. Then an empty group must not take the place of this one.
+/// The log disk may not be mounted, for example. The node must not replace its broker group with an
+/// empty one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_alone_does_not_start_without_its_log() {
     for flush in [FlushMode::Sync, FlushMode::Async] {
@@ -320,8 +324,8 @@ async fn a_node_that_is_alone_does_not_start_without_its_log() {
     }
 }
 
-/// Damages the only node of a group, and asserts that it serves the remaining messages after an
-/// offline recovery.
+/// Corrupts the only node of a broker group, and asserts that it serves the remaining messages
+/// after an offline recovery.
 async fn assert_single_node_continues(lose: fn(&Path)) {
     let mut cluster = Cluster::start_with(1, |config| config.segment_bytes = 64 << 10).await;
     cluster.create("t", "g").await;
@@ -341,13 +345,13 @@ async fn assert_single_node_continues(lose: fn(&Path)) {
     cluster.ready().await;
     send_80(&cluster, 1).await;
     let (mut client, mut ids) = (cluster.client(0).await, BTreeSet::new());
-    wait_for("what is left is received", async || {
+    wait_for("the remaining messages are received", async || {
         let messages = cluster::receive(&mut client, "t", "g", Duration::from_secs(1)).await;
         ids.extend(messages.into_iter().map(|it| it.system_properties.unwrap().message_id));
         ids.len() > 140
     })
     .await;
-    // Operators see what is left, too, also when the first messages that they ask for are lost.
+    // The admin API also returns the remaining messages, even if the first requested ones are lost.
     let mut admin = cluster.admin(0).await;
     let mut peek = wire::PeekMessagesRequest {
         topic: "t".into(),
@@ -389,7 +393,8 @@ async fn a_single_node_continues_without_its_oldest_segment_once_the_loss_is_acc
     .await;
 }
 
-/// Waits until node 0 lists unavailable entries, and accepts their loss. Returns the number of lost messages.
+/// Waits until node 0 lists unavailable entries, and accepts their loss. Returns the number of lost
+/// messages.
 pub(super) async fn accept_losses(cluster: &Cluster) -> u64 {
     let (mut admin, mut ranges) = (cluster.admin(0).await, Vec::new());
     wait_for("the entries are listed as unavailable", async || {
@@ -401,7 +406,7 @@ pub(super) async fn accept_losses(cluster: &Cluster) -> u64 {
     admin.accept_loss(wire::AcceptLossRequest { ranges }).await.unwrap().into_inner().lost_messages
 }
 
-/// Raft looks at an entry there when it starts.
+/// Raft reads an entry from the oldest segment on startup.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_alone_starts_although_its_oldest_segment_is_empty() {
     let mut cluster = start_trimming(1).await;
@@ -417,13 +422,14 @@ async fn a_node_that_is_alone_starts_although_its_oldest_segment_is_empty() {
     send_80(&cluster, 1).await;
 }
 
-/// No node can repair it, and it must not keep a second copy of the other messages from being made.
+/// No node can repair the corrupt message, but it must not prevent the replication of the other
+/// messages.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_can_be_added_to_one_that_has_a_damaged_message() {
     let mut cluster = Cluster::start_with(2, |config| {
         config.segment_bytes = 64 << 10;
         config.retention_interval = Duration::from_millis(200);
-        // The first node makes a group of its own.
+        // The first node forms a single-node broker group.
         config.members.truncate(config.node_id as usize);
     })
     .await;
@@ -435,12 +441,12 @@ async fn a_node_can_be_added_to_one_that_has_a_damaged_message() {
     cluster.ready().await;
     let peer_address = cluster.configs[1].peer_listen.clone();
     let request = wire::AddNodeRequest { peer_address, ..Default::default() };
-    wait_for("the new node votes", async || {
+    wait_for("the new node is a voter", async || {
         let added = cluster.admin(0).await.add_node(request.clone()).await;
         added.is_ok_and(|added| added.get_ref().done)
     })
     .await;
-    wait_for("the new node reports the damage", async || {
+    wait_for("the new node reports the corruption", async || {
         status(&cluster, 1, |status| status.trouble.contains("damaged")).await
     })
     .await;
@@ -449,17 +455,18 @@ async fn a_node_can_be_added_to_one_that_has_a_damaged_message() {
     let (log, mut entries) = (cluster.data(1).join("log"), Vec::new());
     let damages = inspect::inspect(&log, |entry| entries.push(entry.index)).unwrap();
     assert_eq!(damages.len(), 1, "{damages:?}");
-    assert_eq!(entries.len() as u64, *entries.last().unwrap(), "it lacks more than one entry");
+    assert_eq!(entries.len() as u64, *entries.last().unwrap(), "the new node lacks more than one entry");
 }
 
-/// Somebody took them for data that can be rebuilt. The logs stay as they are, and one old snapshot is enough to recover.
+/// Simulates an admin who deletes all state stores, assuming that they can be rebuilt. The logs
+/// must stay untouched, and one old snapshot is enough to recover.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_without_any_tables_keeps_its_messages() {
     let mut cluster = start_trimming(3).await;
     send_80(&cluster, 0).await;
-    // Some rounds of retention, until nothing is left to delete.
+    // Let retention run until nothing is left to delete.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    wait_for("all snapshots reach all logs", async || {
+    wait_for("every snapshot connects to every log", async || {
         let statuses = cluster.status(0).await;
         let first = statuses.iter().map(|status| status.message_first_index);
         let snapshot = statuses.iter().map(|status| status.snapshot_index).min();
@@ -477,7 +484,7 @@ async fn a_group_without_any_tables_keeps_its_messages() {
     let starts = (0..3).map(|number| cluster.try_to_start(number));
     let starts = starts.map(|start| tokio::time::timeout(Duration::from_secs(3), start));
     let started = futures::future::join_all(starts).await;
-    assert!(started.iter().all(Result::is_err), "they wait for each other");
+    assert!(started.iter().all(Result::is_err), "the nodes must wait for each other");
     assert_eq!(logs(), before);
 
     remove(&data.join("snapshots"));
@@ -490,7 +497,8 @@ async fn a_group_without_any_tables_keeps_its_messages() {
     holds_every_message(&cluster, 1, "g-all").await;
 }
 
-/// Raft reads all entries when it starts without tables, and needs those of the other node for that.
+/// Without a state store, Raft reads all entries on startup, so each node needs an entry from the
+/// other.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_nodes_that_need_entries_of_each_other_start_without_the_third() {
     let mut cluster = Cluster::start_with(3, |config| config.segment_bytes = 64 << 10).await;
@@ -506,7 +514,7 @@ async fn two_nodes_that_need_entries_of_each_other_start_without_the_third() {
     }
     let starts = [0, 1].map(|number| cluster.try_to_start(number));
     let started = tokio::time::timeout(cluster::PATIENCE, futures::future::join_all(starts)).await;
-    for (number, node) in started.expect("they wait for each other").into_iter().enumerate() {
+    for (number, node) in started.expect("the nodes deadlocked on startup").into_iter().enumerate() {
         cluster.nodes[number] = Some(node.unwrap());
     }
     cluster.ready().await;
@@ -525,7 +533,7 @@ async fn the_trouble_of_a_group_with_one_disk_left_says_what_to_do() {
             cluster.start_node(number).await;
         }
         for number in lost {
-            wait_for("the next step is told", async || {
+            wait_for("the status names the recovery command", async || {
                 status(&cluster, number, |it| it.trouble.contains("raftmq cluster recover")).await
             })
             .await;
@@ -533,7 +541,7 @@ async fn the_trouble_of_a_group_with_one_disk_left_says_what_to_do() {
     }
 }
 
-/// Three nodes that have messages on disk only.
+/// Starts three nodes whose messages are on disk but not cached in memory.
 async fn start_unread(scrub_interval: Duration) -> Cluster {
     let mut cluster = Cluster::start_with(3, |config| {
         config.segment_bytes = 64 << 10;
@@ -547,7 +555,7 @@ async fn start_unread(scrub_interval: Duration) -> Cluster {
         assert_eq!(code(&cluster::send(&mut client, sent).await.status), Code::Ok);
     }
     cluster.agree().await;
-    // No entry is in memory any more.
+    // Restart the nodes to clear their entry caches.
     cluster.stop_all().await;
     let starts = futures::future::join_all((0..3).map(|number| cluster.try_to_start(number))).await;
     cluster.nodes = starts.into_iter().map(Result::ok).collect();
@@ -555,7 +563,7 @@ async fn start_unread(scrub_interval: Duration) -> Cluster {
     cluster
 }
 
-/// It would fail each time until the node looks for damage, which takes a week.
+/// Otherwise every backup would fail until the next scrub, which can take a week.
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_that_a_backup_finds_is_repaired() {
     let cluster = start_unread(Duration::from_secs(7 * 86_400)).await;
@@ -578,8 +586,9 @@ async fn damage_that_a_backup_finds_is_repaired() {
         .await;
 }
 
-/// Nobody reads the damaged entries, and no node restarts. All copies of one segment have the same damage: the others do
-/// not wait for it. All copies of the first one are damaged, too, each elsewhere.
+/// No client reads the corrupt entries, and no node restarts. One segment has the same corruption
+/// on all replicas, which must not delay the repair of the others. The first segment is also
+/// corrupt on all replicas, but at a different position on each.
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_is_found_and_repaired_before_somebody_needs_the_entries() {
     let cluster = start_unread(Duration::from_secs(1)).await;

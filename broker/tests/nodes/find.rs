@@ -1,4 +1,5 @@
-//! Finding messages, and what the log tells of them.
+//! Tests of message lookup by ID, key and time, and of the message history that is read from the
+//! log.
 
 use std::time::Duration;
 use std::time::SystemTime;
@@ -44,7 +45,7 @@ fn new_message(id: &str, keys: &[&str], release: Release) -> NewMessage {
     }
 }
 
-/// A row of the key table.
+/// Returns the key index row for `key` at `offset` in queue 0 of topic 1.
 fn row(hour: u32, key: &str, offset: u64) -> Vec<u8> {
     let mut row = hour.to_be_bytes().to_vec();
     row.extend_from_slice(&1_u32.to_be_bytes());
@@ -79,7 +80,7 @@ fn keys_are_noted_when_a_message_comes_into_its_queue_and_forgotten_by_the_hour(
     let first = vec![row(0, "a", 0), row(0, "b", 0)];
     assert_eq!(replica.keys(KEY_TABLE), sorted(first.clone()));
 
-    // What waits keeps its keys over a restart and over being carried.
+    // Delayed and half messages keep their keys across a restart and a relocation.
     replica.reload();
     let timer = replica.keys(9)[0].clone();
     let number = |at: usize| u64::from_be_bytes(timer[at..at + 8].try_into().unwrap());
@@ -109,12 +110,13 @@ fn keys_are_noted_when_a_message_comes_into_its_queue_and_forgotten_by_the_hour(
         replica.apply(20 * HOUR_MS, &[Command::Trim(trim)]);
         replica.keys(KEY_TABLE)
     };
-    assert_eq!(trim(HOUR_MS - 1).len(), 4, "within the hour");
+    assert_eq!(trim(HOUR_MS - 1).len(), 4, "an hour is trimmed only as a whole");
     assert_eq!(trim(2 * HOUR_MS - 1), sorted(later));
     assert!(trim(9 * HOUR_MS).is_empty());
 }
 
-/// A node with a topic `t` of two queues for everything, and a group `g` of three attempts.
+/// Starts one node with a two-queue topic `t` for normal, FIFO, delayed and transactional messages,
+/// and a group `g` with three delivery attempts.
 async fn node() -> Cluster {
     let cluster = Cluster::start(1).await;
     let mut admin = cluster.admin(0).await;
@@ -230,7 +232,7 @@ async fn messages_are_found_by_id_key_and_time() {
     let refused = admin.find_messages(request).await.unwrap_err();
     assert_eq!(refused.code(), tonic::Code::InvalidArgument);
 
-    // A queue that does not exist is not an empty one.
+    // An unknown queue is an error, not an empty result.
     let (topic, queue_id) = ("t".to_owned(), Some(99));
     let peek = wire::PeekMessagesRequest { topic: topic.clone(), queue_id, ..Default::default() };
     assert_eq!(admin.peek_messages(peek).await.unwrap_err().code(), tonic::Code::NotFound);
@@ -281,7 +283,7 @@ async fn what_waits_is_found_with_what_it_waits_for() {
     assert!(told[0].half && told[0].log_index < told[1].log_index);
 }
 
-/// Has a message come again a second later.
+/// Changes the invisible duration of `message`, so that it is redelivered after one second.
 pub(super) async fn give_back(cluster: &Cluster, message: &v2::Message) {
     let system = message.system_properties.clone().unwrap();
     let request = v2::ChangeInvisibleDurationRequest {
@@ -332,7 +334,7 @@ async fn the_log_tells_what_happened_to_a_message() {
     assert!(state.until_ms > now_ms(), "{state:?}");
     give_back(&cluster, &first).await;
     let second = receive_one(&cluster).await;
-    // Its receipt has ended.
+    // The receipt of the first delivery is no longer valid.
     let late = cluster::ack(&mut cluster.client(0).await, "t", "g", &[first]).await;
     assert_ne!(code(&late.entries[0].status), Code::Ok, "{late:?}");
     give_up(&cluster, &second).await;
@@ -358,7 +360,7 @@ async fn the_log_tells_what_happened_to_a_message() {
     assert_eq!(out(&told[2]), (1, "g".into(), "test@1".into()));
     assert_eq!(out(&told[4]), (2, "g".into(), "test@1".into()));
     assert!(told[2].until_ms > told[2].time_ms, "{:?}", told[2]);
-    assert!(told[4].time_ms >= told[3].until_ms, "visible again: {told:#?}");
+    assert!(told[4].time_ms >= told[3].until_ms, "redelivered while invisible: {told:#?}");
     assert!(told.windows(2).all(|two| two[0].log_index <= two[1].log_index), "{told:#?}");
     assert!(told[0].until_ms == due_ms && told[1].time_ms >= due_ms, "{told:#?}");
 
@@ -370,11 +372,11 @@ async fn the_log_tells_what_happened_to_a_message() {
     assert_eq!(found[0].copies.len(), 1, "{found:?}");
     assert_eq!(found[0].copies[0].topic, "t");
     let told = history(&cluster, &found[0]).await;
-    // The dead letter is no longer there.
+    // The redrive removed the dead letter, so its event is no longer listed.
     assert_eq!(kinds(&told)[..7], until_dead[..7]);
     assert_eq!(kinds(&told)[7..], [Kind::Redriven, Kind::HandedOut, Kind::Acked]);
     assert_eq!(told[9].place.as_ref(), Some(&found[0].copies[0]));
-    assert_eq!(told[9].attempt, 1, "a redriven message begins anew");
+    assert_eq!(told[9].attempt, 1, "a redriven message restarts at attempt 1");
 }
 
 #[tokio::test(flavor = "multi_thread")]

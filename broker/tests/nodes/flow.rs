@@ -1,4 +1,5 @@
-//! Limits of topics and groups, what a dead consumer costs others, and what comes into being unasked.
+//! Tests of rate and in-flight limits, adding queues, automatic creation of topics and groups,
+//! namespaces, and metric cleanup.
 
 use std::time::Duration;
 use std::time::Instant;
@@ -29,7 +30,7 @@ async fn send_one(client: &mut Client, id: &str) -> v2::Status {
     cluster::send(client, vec![message("t", id, "body")]).await.status.unwrap()
 }
 
-/// Code of the answer to a receive, and how many messages came with it.
+/// Sends one receive request, and returns the response status and the number of messages.
 async fn receive(
     client: &mut Client,
     topic: &str,
@@ -85,11 +86,11 @@ async fn sends_over_the_limit_are_refused_and_others_are_not() {
     let mut cluster = Cluster::start(3).await;
     cluster.create("t", "g").await;
     cluster.create("other", "h").await;
-    // Through any node, whoever leads.
+    // The limit can be set through any node, not only the leader.
     let follower = (cluster.leader().await + 1) % 3;
     assert_eq!(limit_sends(&cluster, follower, 5).await.send_rate_max, 5);
     let mut client = cluster.client(follower).await;
-    // Nothing was sent yet: it goes, and the topic takes no more for more than a minute.
+    // The first batch is admitted, and uses up the topic's budget for more than a minute.
     let batch = cluster::send(&mut client, messages("t", "batch", 500)).await;
     assert_eq!(code(&batch.status), Code::Ok);
     let refused = send_one(&mut client, "refused").await;
@@ -98,7 +99,7 @@ async fn sends_over_the_limit_are_refused_and_others_are_not() {
     let other = cluster::send(&mut client, messages("other", "x", 100)).await;
     assert_eq!(code(&other.status), Code::Ok);
 
-    // It is part of the topic: it survives a restart of everybody.
+    // The limit is part of the topic's metadata, so it survives a restart of all nodes.
     for number in 0..3 {
         cluster.stop_node(number).await;
     }
@@ -111,7 +112,7 @@ async fn sends_over_the_limit_are_refused_and_others_are_not() {
     assert_eq!(described.topic.unwrap().send_rate_max, 5);
     let nothing = wire::UpdateTopicRequest { name: "t".into(), ..Default::default() };
     let updated = cluster.admin(0).await.update_topic(nothing).await.unwrap().into_inner();
-    assert_eq!(updated.send_rate_max, 5, "what is not named stays");
+    assert_eq!(updated.send_rate_max, 5, "an update keeps omitted settings");
     assert_eq!(limit_sends(&cluster, 0, 0).await.send_rate_max, 0);
     let mut client = cluster.client(0).await;
     for number in 0..20 {
@@ -132,20 +133,20 @@ async fn receives_over_the_limit_wait_for_their_turn() {
     limit_receives(&cluster, 0, 20).await;
     let nothing = wire::UpdateGroupRequest { name: "g".into(), ..Default::default() };
     let updated = cluster.admin(0).await.update_group(nothing).await.unwrap().into_inner();
-    assert_eq!(updated.receive_rate_max, 20, "what is not named stays");
+    assert_eq!(updated.receive_rate_max, 20, "an update keeps omitted settings");
     let started = Instant::now();
     let (mut received, mut answers) = (0, 0);
     while received < 80 {
         let (status, count) = receive(&mut client, "t", "g", Duration::from_secs(5)).await;
-        assert_eq!(status.code(), Code::Ok, "a limit is no failure: {status:?}");
+        assert_eq!(status.code(), Code::Ok, "throttling must not fail a receive: {status:?}");
         received += count;
         answers += 1;
     }
     let took = started.elapsed();
-    // 20 at once, then 60 in 3 s.
+    // The first 20 messages arrive immediately, and the other 60 take 3 s.
     assert!(
         took >= Duration::from_millis(2900),
-        "{received} messages in {took:?}, {answers} answers"
+        "{received} messages in {took:?}, {answers} responses"
     );
     cluster::report_latency("throttled_receives", took);
     limit_receives(&cluster, 0, 0).await;
@@ -155,7 +156,7 @@ async fn receives_over_the_limit_wait_for_their_turn() {
     }
 }
 
-/// The group starts with the latest messages, and yet gets all that come into new queues.
+/// The group starts at the latest offset, but must still receive every message in the new queues.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_topic_gets_more_queues_while_it_is_consumed() {
     const QUEUES: u32 = 20;
@@ -194,7 +195,7 @@ async fn a_topic_gets_more_queues_while_it_is_consumed() {
     tokio::time::timeout(PATIENCE, consuming).await.expect("messages are missing").unwrap();
     assert_eq!(route(&mut client, "t").await.message_queues.len(), QUEUES as usize);
 
-    // Message groups stay in the queue that there was.
+    // Message groups stay in the original queue.
     let ends = async |mut admin: AdminClient<Channel>| {
         let request = wire::DescribeTopicRequest { name: "t".into(), ..Default::default() };
         let queues = admin.describe_topic(request).await.unwrap().into_inner().queues;
@@ -238,7 +239,7 @@ async fn a_fifo_topic_gets_more_queues_and_keeps_the_order_of_its_message_groups
             assert_eq!(code(&cluster::send(&mut client, vec![sent]).await.status), Code::Ok);
         }
     };
-    // Sends are under way during each change.
+    // Sends are in flight during each update.
     for (queue_count, numbers) in [(3, 0..EACH / 2), (8, EACH / 2..EACH)] {
         let sends = (0..MESSAGE_GROUPS).map(|it| send(client.clone(), it, numbers.clone()));
         let update = async {
@@ -253,7 +254,8 @@ async fn a_fifo_topic_gets_more_queues_and_keeps_the_order_of_its_message_groups
     let queues = admin.describe_topic(describe).await.unwrap().into_inner().queues;
     assert!(queues.len() == 8 && queues.iter().all(|it| it.max_offset > 0), "{queues:?}");
 
-    // One consumer takes all that it may. The next receive waits, and only acknowledgements can wake it.
+    // The consumer receives everything that is available. Its next receive then blocks, and only
+    // acknowledgements can wake it.
     let (mut received, mut out) = (vec![Vec::new(); MESSAGE_GROUPS + 1], Vec::new());
     let mut consumer = cluster.client(0).await;
     while received.iter().map(Vec::len).sum::<usize>() < MESSAGE_GROUPS * EACH + 6 {
@@ -298,7 +300,7 @@ async fn a_group_whose_consumers_died_costs_others_nothing() {
         let sent = cluster::send(&mut sender, messages("t", &format!("b{batch}"), 1000)).await;
         assert_eq!(code(&sent.status), Code::Ok);
     }
-    // It takes all it may have, acknowledges nothing, and takes no more.
+    // The slow group receives up to its in-flight limit and acknowledges nothing.
     let mut consumer = client.clone();
     let (mut taken, mut nothing) = (0, 0);
     while nothing < 3 {
@@ -306,8 +308,8 @@ async fn a_group_whose_consumers_died_costs_others_nothing() {
         taken += count;
         nothing += usize::from(count == 0);
     }
-    assert_eq!(taken, INFLIGHT_MAX, "the rest is not handed out");
-    // More of the same kind ask and get nothing.
+    assert_eq!(taken, INFLIGHT_MAX, "delivery must stop at the in-flight limit");
+    // More consumers of the slow group start long polling and receive nothing.
     let mut in_vain = tokio::task::JoinSet::new();
     for _ in 0..200 {
         let mut client = client.clone();
@@ -331,11 +333,12 @@ async fn a_group_whose_consumers_died_costs_others_nothing() {
     cluster::report_latency("delivery_beside_slow_group_median", took[25]);
     cluster::report_latency("delivery_beside_slow_group_p96", took[48]);
     while let Some(count) = in_vain.try_join_next() {
-        assert_eq!(count.unwrap(), 0, "beyond the limit");
+        assert_eq!(count.unwrap(), 0, "messages were delivered beyond the in-flight limit");
     }
 }
 
-/// Longer than everything that happens meanwhile.
+/// The long polling timeout of the receives that get no messages. It outlasts the rest of their
+/// test.
 const WAIT_IN_VAIN: Duration = Duration::from_secs(20);
 
 async fn creating(count: u64) -> Cluster {
@@ -351,7 +354,8 @@ async fn route(client: &mut Client, topic: &str) -> v2::QueryRouteResponse {
     client.query_route(cluster::request(message, PATIENCE)).await.unwrap().into_inner()
 }
 
-/// The answer to the settings of a push consumer.
+/// Sends the settings of a push consumer over a telemetry stream, and returns the broker's
+/// response.
 async fn settings(client: &mut Client, group: &str) -> Result<v2::Settings, tonic::Status> {
     let settings = v2::Settings {
         client_type: Some(v2::ClientType::PushConsumer.into()),
@@ -377,12 +381,12 @@ async fn what_is_asked_for_comes_into_being_where_it_may() {
     let cluster = creating(3).await;
     let leader = cluster.leader().await;
     let mut follower = cluster.client((leader + 1) % 3).await;
-    // By its route, asked of a node that does not lead.
+    // A route query to a follower creates the topic.
     let answer = route(&mut follower, "by-route").await;
     assert_eq!(code(&answer.status), Code::Ok, "{answer:?}");
     assert_eq!(answer.message_queues.len(), 8 + 2);
     assert!(answer.message_queues.iter().all(|queue| queue.accept_message_types == [1]));
-    // By many at once.
+    // Many concurrent sends create a topic.
     let mut sends = tokio::task::JoinSet::new();
     for number in 0..20 {
         let mut client = cluster.client(number % 3).await;
@@ -393,7 +397,7 @@ async fn what_is_asked_for_comes_into_being_where_it_may() {
     while let Some(answer) = sends.join_next().await {
         assert_eq!(code(&answer.unwrap().status), Code::Ok);
     }
-    // Groups: by settings, by a heartbeat, by a receive.
+    // Client settings, a heartbeat and a receive each create a group.
     let answer = settings(&mut follower, "by-settings").await.unwrap();
     assert_eq!(answer.backoff_policy.unwrap().max_attempts, 17);
     let heartbeat = v2::HeartbeatRequest {
@@ -417,7 +421,8 @@ async fn what_is_asked_for_comes_into_being_where_it_may() {
     let groups: Vec<_> = listed.groups.iter().map(|it| (&*it.name, it.max_attempts)).collect();
     assert_eq!(groups, [("by-heartbeat", 17), ("by-receive", 17), ("by-settings", 17)]);
 
-    // Dead letters of a group that exists; never of one that does not, and never what has no name.
+    // The dead-letter topic of an existing group is created. The system topics of an unknown group
+    // and topics with invalid names are not.
     assert_eq!(code(&route(&mut follower, "%DLQ%by-receive").await.status), Code::Ok);
     assert_eq!(code(&route(&mut follower, "%DLQ%g").await.status), Code::TopicNotFound);
     let answer = cluster::send(&mut follower, vec![message("%RETRY%g", "id", "b")]).await;
@@ -460,12 +465,12 @@ async fn nothing_comes_into_being_unless_the_configuration_says_so() {
     assert_eq!(listed.topics.len(), 1);
 }
 
-/// A consumer of `staging` got messages of everybody.
+/// Regression test: a consumer in the namespace `staging` received messages from outside of it.
 #[tokio::test(flavor = "multi_thread")]
 async fn namespaces_keep_topics_apart() {
     let cluster = Cluster::start(1).await;
     cluster.create("t", "g").await;
-    // As classic clients name them, and operators.
+    // Remoting clients and admins write the namespace as a prefix of the name.
     cluster.create("staging%t", "staging%g").await;
     let mut client = cluster.client(0).await;
     let mut staged = message("t", "staged", "x");
@@ -474,7 +479,7 @@ async fn namespaces_keep_topics_apart() {
     assert_eq!(receive(&mut client, "t", "g", Duration::from_secs(1)).await.1, 0);
     assert_eq!(receive(&mut client, "staging%t", "staging%g", PATIENCE).await.1, 1);
 
-    // Some clients name it in a header alone.
+    // Some clients send the namespace only in a header.
     for (namespace, expected) in [("staging", Code::Ok), ("prod", Code::TopicNotFound)] {
         let query = v2::QueryRouteRequest { topic: Some(resource("t")), ..Default::default() };
         let mut query = cluster::request(query, PATIENCE);
@@ -484,7 +489,8 @@ async fn namespaces_keep_topics_apart() {
     }
 }
 
-/// The series of a deleted topic or consumer group stayed forever, and kept alerts firing.
+/// Regression test: the series of a deleted topic or consumer group were exported forever and kept
+/// alerts firing.
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_of_a_topic_or_group_go_with_it() {
     let cluster = Cluster::start(1).await;

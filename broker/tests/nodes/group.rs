@@ -1,4 +1,5 @@
-//! A group of three real nodes: any node answers, the replicas agree, nodes come and go.
+//! Tests of a replicated broker group: request forwarding, replica convergence, restarts, snapshots
+//! and upgrades.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,7 +25,8 @@ use crate::cluster::message;
 
 const WAIT: Duration = Duration::from_secs(5);
 
-/// Receives and acknowledges until `count` different bodies came; returns all bodies received.
+/// Receives and acknowledges messages until `count` distinct bodies have arrived. Returns all
+/// received bodies, including duplicates.
 async fn drain(
     cluster: &Cluster,
     number: usize,
@@ -63,7 +65,7 @@ async fn every_node_takes_and_gives_messages_and_replicas_agree() {
     }
     let follower = (cluster.leader().await + 1) % 3;
     let bodies = drain(&cluster, follower, "orders", "billing", 30).await;
-    assert_eq!(bodies.len(), 30, "each message once");
+    assert_eq!(bodies.len(), 30, "each message is delivered exactly once");
     cluster.agree().await;
 }
 
@@ -122,7 +124,7 @@ async fn a_node_whose_disk_was_emptied_rejoins_and_catches_up() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_was_away_longer_than_the_log_reaches_back_gets_a_snapshot() {
-    // Small segments, and retention by size that looks often.
+    // Use small segments and frequent size-based retention.
     let mut cluster = Cluster::start_with(3, |config| {
         config.segment_bytes = 64 << 10;
         config.retention_bytes = 256 << 10;
@@ -146,28 +148,29 @@ async fn a_node_that_was_away_longer_than_the_log_reaches_back_gets_a_snapshot()
     .await;
     cluster.start_node(victim).await;
     cluster.agree().await;
-    // Its tables are there a moment before its log begins behind them.
+    // The node installs the state store shortly before it purges its log up to the snapshot.
     wait_for(async || cluster.status(victim).await[victim].raft_first_index > 50).await;
-    // And it can lead with what it got: every message that retention kept is readable there.
+    // The node can lead with the snapshot, and serves every retained message.
     let mut admin = cluster.admin(leader).await;
     let request =
         wire::TransferLeaderCommand { to_node_id: victim as u64 + 1, ..Default::default() };
     admin.transfer_leader(request).await.unwrap();
     wait_for(async || cluster.leader().await == victim).await;
     let before = cluster.kept(victim, "t").await;
-    assert!(before > 0 && before < 200, "retention kept {before}");
+    assert!(before > 0 && before < 200, "{before} messages are retained");
     let read = drain(&cluster, victim, "t", "g", before as usize).await.len() as u64;
-    // Retention may delete more meanwhile.
+    // Retention may delete more messages during the reads.
     let after = cluster.kept(victim, "t").await;
-    assert!((after..=before).contains(&read), "{read} messages of {before}, later {after}");
+    assert!((after..=before).contains(&read), "read {read} messages; retained {before} before and {after} after");
 }
 
-/// Each cut has messages on both sides of it: stored before, and in their queue later.
+/// At every possible trim point, some message was stored before the point and enqueued after it.
 #[tokio::test(flavor = "multi_thread")]
 async fn retention_goes_on_where_messages_are_delayed_all_the_time() {
     let cluster = Cluster::start_with(1, |config| {
         config.segment_bytes = 64 << 10;
-        // Longer than a message is delayed: what waits when its segment is old would be carried.
+        // Retain messages for longer than their delay. Otherwise retention would relocate pending
+        // messages.
         config.retention_bytes = 1 << 20;
         config.retention_interval = Duration::from_millis(200);
     })
@@ -180,7 +183,7 @@ async fn retention_goes_on_where_messages_are_delayed_all_the_time() {
     cluster.admin(0).await.create_topic(topic).await.unwrap();
     let mut client = cluster.client(0).await;
     let body = "x".repeat(4_000);
-    // Without a pause: everything would be in its queue by then.
+    // Send without pausing: a pause would let all delayed messages reach their queues.
     for number in 0..3000 {
         let mut sent = message("t", &format!("id-{number}"), &body);
         let due = std::time::SystemTime::now() + Duration::from_millis(50);
@@ -190,10 +193,10 @@ async fn retention_goes_on_where_messages_are_delayed_all_the_time() {
             return;
         }
     }
-    panic!("the log begins at {}", cluster.status(0).await[0].raft_first_index);
+    panic!("the log still starts at index {}", cluster.status(0).await[0].raft_first_index);
 }
 
-/// The feature level of the group, as a node knows it.
+/// Returns the feature level of the broker group, as reported by node `number`.
 async fn feature_level(cluster: &Cluster, number: usize) -> u32 {
     let status = cluster.admin(number).await.cluster_status(wire::ClusterStatusRequest {}).await;
     status.unwrap().into_inner().feature_level
@@ -201,7 +204,7 @@ async fn feature_level(cluster: &Cluster, number: usize) -> u32 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_has_the_feature_level_of_its_last_node_and_takes_nobody_older() {
-    // The second node has this version, and the others simulate the next one.
+    // Node 2 runs this version, and the others simulate the next version.
     let (old, new) = (FEATURE_LEVEL, TEST_FEATURE_LEVEL);
     let mut cluster = Cluster::start_with(3, |config| {
         config.feature_level = if config.node_id == 2 { FEATURE_LEVEL } else { TEST_FEATURE_LEVEL };
@@ -211,7 +214,7 @@ async fn a_group_has_the_feature_level_of_its_last_node_and_takes_nobody_older()
         wait_for(async || feature_level(&cluster, number).await == old).await;
     }
 
-    // The third one is away, to go back to the old version, while the second one is upgraded.
+    // Node 3 is stopped for a downgrade while node 2 is upgraded.
     for number in [2, 1] {
         cluster.nodes[number].take().unwrap().stop().await;
     }
@@ -223,20 +226,21 @@ async fn a_group_has_the_feature_level_of_its_last_node_and_takes_nobody_older()
     cluster.configs[2].feature_level = old;
     cluster.start_node(2).await;
     let node = cluster.nodes[2].take().unwrap();
-    let end = tokio::time::timeout(cluster::PATIENCE, node.failed()).await.expect("it goes on");
+    let end = tokio::time::timeout(cluster::PATIENCE, node.failed()).await.expect("the downgraded node kept running");
     node.stop().await;
     let RaftEnd::Refused(why) = end else { panic!("{end:?}") };
     let both = format!("with feature level {old}, and its group uses level {new}: start it with");
     assert!(why.starts_with("node 3 has raftmq ") && why.contains(&both), "{why}");
 
-    // Who has data of the new level does not even start.
+    // A downgraded node with data of the new feature level fails to start.
     cluster.nodes[1].take().unwrap().stop().await;
     cluster.configs[1].feature_level = old;
-    let why = cluster.try_to_start(1).await.err().expect("it starts").to_string();
+    let why = cluster.try_to_start(1).await.err().expect("the downgraded node started").to_string();
     assert!(why.starts_with("node 2 has raftmq ") && why.contains(&both), "{why}");
 }
 
-/// It would count as the newest backup, and lack what the others have stored since.
+/// The backup would count as the newest one, but lack the entries that the other nodes have stored
+/// since.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_cut_off_from_its_group_makes_no_backup() {
     let mut cluster = Cluster::start(3).await;
@@ -282,12 +286,12 @@ async fn voter(cluster: &Cluster, number: usize) {
 async fn wait_for(mut condition: impl AsyncFnMut() -> bool) {
     let started = std::time::Instant::now();
     while !condition().await {
-        assert!(started.elapsed() < cluster::PATIENCE, "not in time");
+        assert!(started.elapsed() < cluster::PATIENCE, "timed out waiting for the condition");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Strangers hold as many connections as they get at every port of the nodes that are up.
+/// Floods every port of the running nodes with idle connections.
 #[tokio::test(flavor = "multi_thread")]
 async fn strangers_keep_neither_peers_nor_clients_nor_operators_out() {
     let mut cluster = Cluster::start_with(3, |config| config.descriptors = 150).await;
@@ -323,7 +327,8 @@ async fn strangers_keep_neither_peers_nor_clients_nor_operators_out() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_keeps_its_connections_to_a_name_server() {
-    // Stands for a name server: it refuses what it is told, and that ends no connection.
+    // A broker stands in for the name server. It rejects route registrations, which must not close
+    // the connection.
     let server = Cluster::start(1).await;
     let address = server.address(0).to_owned();
     let counter = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -341,7 +346,7 @@ async fn a_leader_keeps_its_connections_to_a_name_server() {
     });
     let change = |config: &mut Config| config.name_servers = vec![name_server.clone()];
     let cluster = Cluster::start_with(1, change).await;
-    // Each is told to name servers at once.
+    // The leader reports each new topic to the name servers immediately.
     for name in ["a", "b", "c", "d"] {
         cluster.create(name, name).await;
     }

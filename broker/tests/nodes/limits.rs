@@ -1,4 +1,5 @@
-//! What clients and operators may send is limited, and what is too long harms nobody.
+//! Tests of the limits on request size, memory and connections. Exceeding a limit must not affect
+//! other clients.
 
 use std::time::Duration;
 
@@ -58,7 +59,7 @@ async fn a_field_that_is_too_long_is_refused_with_its_code() {
         let answer = client.sync_lite_subscription(request(sync, PATIENCE)).await.unwrap();
         assert_eq!(code(&answer.get_ref().status), expected, "{:?}", answer.get_ref().status);
     }
-    // Two bytes each on the way, several hundred in memory.
+    // An empty message takes two bytes on the wire, but several hundred in memory.
     let empty = vec![v2::Message::default(); 1_000_000];
     let answer = cluster::send(&mut client, empty).await;
     assert_eq!(code(&answer.status), Code::BadRequest, "{:?}", answer.status);
@@ -86,7 +87,7 @@ async fn a_field_that_is_too_long_is_refused_with_its_code() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn settings_with_huge_topic_names_are_refused_and_not_kept() {
-    // Less than a request may have: it is the name that is refused.
+    // The size is below the request limit, so that the name itself is rejected.
     const NAME_BYTES: usize = 512 << 10;
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0).await;
@@ -104,7 +105,7 @@ async fn settings_with_huge_topic_names_are_refused_and_not_kept() {
     }
     assert!(memory_bytes(&cluster, 0, "clients").await < NAME_BYTES);
     let freed = async { while memory_bytes(&cluster, 0, "requests").await >= NAME_BYTES {} };
-    tokio::time::timeout(PATIENCE, freed).await.expect("the memory was not given back");
+    tokio::time::timeout(PATIENCE, freed).await.expect("the memory was not released");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -112,7 +113,7 @@ async fn large_sends_that_wait_for_a_leader_are_limited_in_bytes() {
     let mut cluster = Cluster::start(3).await;
     let follower = (cluster.leader().await + 1) % 3;
     for number in (0..3).filter(|number| *number != follower) {
-        // Without handing leadership over.
+        // Stop the node without transferring leadership.
         cluster.nodes[number].take().unwrap().stop().await;
     }
     let client = cluster.client(follower).await;
@@ -128,14 +129,14 @@ async fn large_sends_that_wait_for_a_leader_are_limited_in_bytes() {
     };
     let mut sends: JoinSet<Code> = (0..80).map(|number| send(number, PATIENCE)).collect();
     assert_eq!(sends.join_next().await.unwrap().unwrap(), Code::TooManyRequests);
-    // There is still room for small requests.
+    // The budget still admits small requests.
     let heartbeat = request(v2::HeartbeatRequest::default(), PATIENCE);
     let answer = cluster.client(follower).await.heartbeat(heartbeat).await.unwrap();
     assert_eq!(code(&answer.get_ref().status), Code::UnrecognizedClientType);
-    // And for large ones, when others are gone.
+    // The budget admits large requests again once the pending ones are cancelled.
     drop(sends);
     let again = async { while send(80, Duration::from_secs(1)).await != Code::HaNotAvailable {} };
-    tokio::time::timeout(PATIENCE, again).await.expect("the memory was not given back");
+    tokio::time::timeout(PATIENCE, again).await.expect("the memory was not released");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -169,14 +170,14 @@ async fn a_client_that_reads_no_answers_gets_no_more_and_others_do() {
         request.metadata_mut().insert("x-mq-client-id", client_id.parse().unwrap());
         request
     };
-    // An answer of 5 MiB, of which only the status is read.
+    // Pulls a response of 5 MiB, but reads only its status.
     let pull = async |node: usize, client_id: &'static str| {
         let request = pull_of(client_id, 0, 0);
         let answer = cluster.client(node).await.pull_message(request).await;
         let mut parts = answer.unwrap().into_inner();
         match parts.message().await.unwrap().unwrap().content.unwrap() {
             Content::Status(status) => (status.code(), parts),
-            other => panic!("an answer began with {other:?}"),
+            other => panic!("the response starts with {other:?} instead of a status"),
         }
     };
     for node in [leader, (leader + 1) % 3] {
@@ -185,15 +186,16 @@ async fn a_client_that_reads_no_answers_gets_no_more_and_others_do() {
             unread.push(pull(node, "lazy").await);
         }
         let refused = unread.iter().filter(|(code, _)| *code == Code::TooManyRequests).count();
-        assert!((5..18).contains(&refused), "{refused} of 20 answers were refused");
+        assert!((5..18).contains(&refused), "{refused} of 20 pulls were rejected");
         assert_eq!(pull(node, "eager").await.0, Code::Ok);
         unread.clear();
-        // It takes a moment until the node knows that they are gone.
+        // The node takes a moment to notice that the responses were dropped.
         let again = async { while pull(node, "lazy").await.0 != Code::Ok {} };
-        tokio::time::timeout(PATIENCE, again).await.expect("the memory was not given back");
+        tokio::time::timeout(PATIENCE, again).await.expect("the memory was not released");
     }
 
-    // Many at once: what a follower has no memory for must not fill its connections to the leader.
+    // With many concurrent pulls, responses that exceed a follower's memory budget must not clog
+    // its connections to the leader.
     let follower = (leader + 1) % 3;
     let (lazy, mut eager) = (cluster.client(follower).await, cluster.client(follower).await);
     let pulls = (0..60).map(|_| {
@@ -203,16 +205,16 @@ async fn a_client_that_reads_no_answers_gets_no_more_and_others_do() {
     let _unread: JoinSet<_> = pulls.collect();
     for node in [follower, leader] {
         let full = async { while memory_bytes(&cluster, node, "answers").await < 32 << 20 {} };
-        tokio::time::timeout(PATIENCE, full).await.expect("there are not that many answers");
+        tokio::time::timeout(PATIENCE, full).await.expect("the buffered responses did not reach 32 MiB");
     }
     for number in 0..100 {
         let sent = cluster::send(&mut eager, vec![message("t", &format!("small-{number}"), "x")]);
         let sent = tokio::time::timeout(PATIENCE / 2, sent).await;
-        assert_eq!(code(&sent.expect("it waits behind unread answers").status), Code::Ok);
+        assert_eq!(code(&sent.expect("the send is blocked by unread responses").status), Code::Ok);
     }
 }
 
-/// What one component of a node takes in memory.
+/// Returns the `raftmq_memory_bytes` metric of one component of a node.
 async fn memory_bytes(cluster: &Cluster, node: usize, component: &str) -> usize {
     let label = format!(r#"component="{component}""#);
     let page = cluster.http_get(node, "/metrics").await;
@@ -245,28 +247,29 @@ async fn nodes_that_fetch_or_relay_keep_their_connections_when_the_peer_port_is_
         strangers.push(TcpStream::connect(address).await.unwrap());
     }
     let closed = tokio::time::timeout(PATIENCE, strangers[0].read_u8()).await;
-    assert!(closed.is_ok(), "a node made room for a stranger");
+    assert!(closed.is_ok(), "a peer was evicted instead of the oldest idle connection");
 }
 
-/// Sends bytes as a classic client; returns the code of the answer, `None` if the connection was closed instead.
+/// Sends raw bytes as a remoting client. Returns the response code, or `None` if the broker closes
+/// the connection instead.
 async fn frame(cluster: &Cluster, bytes: &[u8]) -> Option<i32> {
     let mut connection = TcpStream::connect(cluster.address(0)).await.unwrap();
-    // The server may close before all is sent.
+    // The broker may close the connection before all bytes are written.
     let _ = connection.write_all(bytes).await;
     let answer = tokio::time::timeout(PATIENCE, read_frame(&mut connection, |_| true)).await;
-    answer.expect("neither an answer nor an end").ok().flatten().map(|answer| answer.code)
+    answer.expect("the broker neither responded nor closed the connection").ok().flatten().map(|answer| answer.code)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_asks_for_nothing_that_is_known_makes_room_for_clients() {
-    // With so few descriptors, a port takes 16 connections.
+    // With so few file descriptors, a port accepts only 16 connections.
     let cluster = Cluster::start_with(1, |config| config.descriptors = 1).await;
     let mut strangers = Vec::new();
     for _ in 0..17 {
         let mut stranger = TcpStream::connect(cluster.address(0)).await.unwrap();
         stranger.write_all(&Frame::request(9999).encode()).await.unwrap();
         let answer = tokio::time::timeout(PATIENCE, read_frame(&mut stranger, |_| true)).await;
-        assert!(answer.unwrap().unwrap().is_some(), "stranger {} was refused", strangers.len());
+        assert!(answer.unwrap().unwrap().is_some(), "connection {} was rejected", strangers.len());
         strangers.push(stranger);
     }
     let request = Frame::request(codes::GET_BROKER_CLUSTER_INFO);
@@ -281,7 +284,8 @@ async fn bad_frames_are_refused_or_end_their_connection() {
     let closes = [
         lengths(3, 0),
         lengths(17 << 20, 5),
-        // A header that is longer than its frame, of a form that there is not, and that is no JSON.
+        // Headers that exceed their frame, have an unknown serialization type, or are not valid
+        // JSON.
         lengths(4, 100),
         [lengths(8, 7 << 24), vec![0; 4]].concat(),
         [lengths(8, 4), b"{{{{".to_vec()].concat(),
@@ -289,7 +293,7 @@ async fn bad_frames_are_refused_or_end_their_connection() {
     for bytes in closes {
         assert_eq!(frame(&cluster, &bytes).await, None, "{bytes:?}");
     }
-    // The name of the broker: this port is one for all.
+    // Requests include the broker name, because one port serves all broker names.
     let request = |code| Frame::request(code).with("bname", "broker-a.0").with("n", "broker-a.0");
     let send = |queue: i64| request(codes::SEND_MESSAGE_V2).with("b", "t").with("e", queue);
     let refused = [
@@ -320,8 +324,8 @@ async fn bad_frames_are_refused_or_end_their_connection() {
     assert_eq!(frame(&cluster, &send(0).with_body("good").encode()).await, Some(codes::SUCCESS));
     let mut client = cluster.client(0).await;
     let received = cluster::receive(&mut client, "t", "g", Duration::ZERO).await;
-    assert_eq!(received.len(), 1, "something bad was stored");
-    // Without the name, any queue will do for a message, but not for a pull.
+    assert_eq!(received.len(), 1, "an invalid message was stored");
+    // Without a broker name, a send can go to any queue, but a pull is rejected.
     let unnamed = |code| Frame::request(code).with("topic", "t").with("queueId", 0).with_body("b");
     let answers = [codes::SEND_MESSAGE, codes::PULL_MESSAGE].map(|code| unnamed(code).encode());
     assert_eq!(frame(&cluster, &answers[0]).await, Some(codes::SUCCESS));

@@ -1,4 +1,5 @@
-//! Lite topics over the wire: codes and quotas, order, leaders that change, operators, and very many.
+//! Tests of lite topics over gRPC: error codes, quotas, ordering, failover, the admin API and
+//! scale.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,10 +24,10 @@ use crate::cluster::resource;
 
 const TOPIC: &str = "sessions";
 const GROUP: &str = "g";
-/// Only for messages that come.
+/// The long polling timeout for receives that are expected to return messages.
 const WAIT: Duration = Duration::from_secs(20);
 
-/// Topic `sessions` and group `g`, made as `change` says.
+/// Starts `nodes` nodes with the topic `sessions` and the group `g`, both adjusted by `change`.
 async fn start(
     nodes: u64,
     change: impl Fn(&mut wire::CreateTopicRequest, &mut wire::CreateGroupRequest),
@@ -42,7 +43,8 @@ async fn start(
     let mut admin = cluster.admin(0).await;
     admin.create_topic(topic).await.unwrap();
     admin.create_group(group).await.unwrap();
-    // A node answers settings by what it has applied.
+    // A node responds to client settings from its local state, so all nodes must have applied the
+    // changes.
     cluster.agree().await;
     cluster
 }
@@ -82,12 +84,12 @@ async fn subscribe(client: &mut Client, client_id: &str, names: &[&str]) {
     assert_eq!(sync(client, client_id, Action::CompleteAdd, names).await, Code::Ok);
 }
 
-/// One receive: the code of the answer, and its messages.
+/// Sends one receive request, and returns the response code and the messages.
 async fn receive(client: &mut Client, client_id: &str, wait: Duration) -> (Code, Vec<v2::Message>) {
     receive_as(client, client_id, wait, "JAVA").await
 }
 
-/// The same as the push consumer for this language.
+/// Sends one receive request as the push consumer for `language` does.
 async fn receive_as(
     client: &mut Client,
     client_id: &str,
@@ -175,10 +177,10 @@ async fn what_is_wrong_has_its_code() {
         assert_eq!(refused, Code::LiteSubscriptionQuotaExceeded);
     }
     let more = cluster.status(0).await[0].last_log_index - written;
-    assert!(more < 10, "{more} entries for what is refused");
+    assert!(more < 10, "rejected requests wrote {more} log entries");
     assert_eq!(send(client, "x", &["1"]).await, Code::Ok);
     assert_eq!(send(client, "y", &["2"]).await, Code::LiteTopicQuotaExceeded);
-    assert_eq!(send(client, "x", &["3"]).await, Code::Ok, "those that exist go on");
+    assert_eq!(send(client, "x", &["3"]).await, Code::Ok, "existing lite topics still accept sends");
 
     cluster.create("plain", "other").await;
     let mut elsewhere = v2::SyncLiteSubscriptionRequest {
@@ -206,7 +208,7 @@ async fn a_lite_topic_is_in_order_and_holds_up_no_other() {
     let properties = first[0].system_properties.as_ref().unwrap();
     assert_eq!(properties.lite_topic.as_deref(), Some("a"));
     assert_eq!(properties.message_type(), MessageType::Lite);
-    // Behind what is out.
+    // `a3` is blocked by the in-flight messages of its lite topic.
     assert_eq!(send(client, "a", &["a3"]).await, Code::Ok);
     assert_eq!(send(client, "b", &["b1"]).await, Code::Ok);
     let second = received(client, "c").await;
@@ -217,7 +219,7 @@ async fn a_lite_topic_is_in_order_and_holds_up_no_other() {
     };
     ack(client, &first[..1]).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
-    assert!(!waiting.is_finished(), "one of two is out");
+    assert!(!waiting.is_finished(), "one of the two messages is still in flight");
     let began = Instant::now();
     ack(client, &first[1..]).await;
     assert_eq!(ids(&waiting.await.unwrap()), ["a3"]);
@@ -259,7 +261,7 @@ async fn an_answer_has_one_lite_topic_but_for_simple_consumers() {
     assert_eq!(received(client, "push").await.len(), 1);
     assert_eq!(received(client, "push").await.len(), 1);
     assert_eq!(ids(&received(client, "simple").await), ["x", "y"]);
-    // The official Go client continues after a failed message.
+    // The official Go client continues after a failed message, so it gets one message at a time.
     subscribe(client, "go", &["z"]).await;
     assert_eq!(send(client, "z", &["z1", "z2"]).await, Code::Ok);
     assert_eq!(ids(&receive_as(client, "go", WAIT, "GO").await.1), ["z1"]);
@@ -279,7 +281,7 @@ async fn a_new_leader_knows_who_subscribes_and_what_is_out() {
     cluster.stop_node(leader).await;
     let client = &mut cluster.client(third).await;
     assert_eq!(send(client, "b", &["b1"]).await, Code::Ok);
-    assert_eq!(ids(&received(client, "c").await), ["b1"], "nothing was said again");
+    assert_eq!(ids(&received(client, "c").await), ["b1"], "the subscription must survive without a new sync");
     ack(client, &out).await;
     assert_eq!(ids(&received(client, "c").await), ["a2"]);
     cluster.start_node(leader).await;
@@ -317,7 +319,7 @@ async fn whoever_loses_an_exclusive_one_is_told_wherever_it_is() {
     assert_eq!(sync(newcomer, "newcomer", Action::PartialAdd, &["a"]).await, Code::Ok);
     let command = tokio::time::timeout(PATIENCE, told.message()).await.unwrap().unwrap();
     let Some(Command::NotifyUnsubscribeLiteCommand(command)) = command.unwrap().command else {
-        panic!("another command")
+        panic!("expected an unsubscribe notification")
     };
     assert_eq!(command.lite_topic, "a");
     assert_eq!(send(newcomer, "a", &["a1"]).await, Code::Ok);
@@ -365,7 +367,7 @@ async fn dead_letters_go_back_to_their_lite_topic() {
     assert_eq!((would.done_count, would.skipped_count), (1, 0));
     let list = wire::ListLiteTopicsRequest { topic: TOPIC.into(), ..Default::default() };
     let listed = admin.list_lite_topics(list).await.unwrap().into_inner();
-    assert_eq!(listed.total_count, 0, "a dry run made a lite topic");
+    assert_eq!(listed.total_count, 0, "a dry run created a lite topic");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -427,7 +429,8 @@ async fn operators_see_lite_topics_and_move_cursors_in_one() {
     assert_eq!((all.lite_topic_count, all.inflight_count, all.ready_count), (1, 1, 0));
 }
 
-/// Files and threads of this process, and its memory in bytes.
+/// Returns the number of data files of node 0, and the thread count and resident bytes of this
+/// process.
 fn costs(cluster: &Cluster) -> (usize, usize, u64) {
     let files = walk(cluster.data(0));
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
@@ -443,7 +446,8 @@ fn walk(directory: &std::path::Path) -> usize {
     entries.map(|it| if it.path().is_dir() { walk(&it.path()) } else { 1 }).sum()
 }
 
-/// Creates `RAFTMQ_LITE_TOPICS` lite topics. The shard `large` of `make extended` sets it to 100,000.
+/// Creates `RAFTMQ_LITE_TOPICS` lite topics. The shard `large` of `make extended` sets it to
+/// 100,000.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_lite_topics_cost_neither_a_file_nor_a_task_each() {
     let count: usize =
@@ -461,17 +465,17 @@ async fn many_lite_topics_cost_neither_a_file_nor_a_task_each() {
     let sent = began.elapsed();
     let (more_files, more_threads, more_memory) = costs(&cluster);
     println!(
-        "{count} lite topics, a message in each: {sent:.1?}, {} files, {} threads, {} bytes of \
-         memory for each (with caches)",
+        "{count} lite topics with one message each: {sent:.1?}, {} more files, {} more threads, \
+         {} bytes of memory per lite topic (including caches)",
         more_files as i64 - files as i64,
         more_threads as i64 - threads as i64,
         more_memory.saturating_sub(memory) / count as u64
     );
-    assert!(more_files < files + 40, "{files} files became {more_files}");
-    // Tests beside this one have some, too.
-    assert!(more_threads < threads + 1000, "{threads} threads became {more_threads}");
+    assert!(more_files < files + 40, "the file count grew from {files} to {more_files}");
+    // The limit is generous because concurrent tests also start threads.
+    assert!(more_threads < threads + 1000, "the thread count grew from {threads} to {more_threads}");
 
-    // One client wants 2,000 of them, and gets just these.
+    // One client subscribes to 2,000 lite topics and receives only their messages.
     let mine: Vec<&str> =
         names.iter().step_by(count / 2000).map(|name| &**name).take(2000).collect();
     heartbeat(client, "c", ClientType::LiteSimpleConsumer).await;
@@ -480,13 +484,13 @@ async fn many_lite_topics_cost_neither_a_file_nor_a_task_each() {
     let mut got = BTreeMap::new();
     while got.len() < mine.len() {
         let messages = received(client, "c").await;
-        assert!(!messages.is_empty(), "{} of {} came", got.len(), mine.len());
+        assert!(!messages.is_empty(), "received only {} of {} messages", got.len(), mine.len());
         ack(client, &messages).await;
         got.extend(ids(&messages).into_iter().map(|id| (id.to_owned(), ())));
     }
-    println!("2000 of them were received in {:.1?}", began.elapsed());
+    println!("received from 2000 lite topics in {:.1?}", began.elapsed());
     assert!(mine.iter().all(|name| got.contains_key(*name)));
-    // A new message in one of them comes at once, whatever else there is.
+    // A new message is delivered immediately, regardless of the number of lite topics.
     let began = Instant::now();
     assert_eq!(send(client, mine[1234], &["one more"]).await, Code::Ok);
     assert_eq!(ids(&received(client, "c").await), ["one more"]);

@@ -1,9 +1,10 @@
-//! Broker groups of real nodes in this process.
+//! Integration tests that run broker groups of real nodes inside the test process.
 //!
-//! One program, since each takes long to build. Not here: `scale`, which compares times, and `tls`, since the certificate
-//! of a node is that of its process.
+//! The modules share one test binary, because each binary takes long to build. The `tls` test has a
+//! separate binary, because a node's certificate is process-wide. Timing comparisons are in
+//! `benches/complexity.rs`.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where it fails")]
+#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 #![allow(missing_docs)]
 
 mod access;

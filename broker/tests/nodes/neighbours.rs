@@ -1,4 +1,5 @@
-//! What one consumer, message group or client does costs no other one its messages.
+//! Noisy-neighbour tests: one consumer, message group or client must not keep messages from
+//! another.
 
 use std::time::Duration;
 use std::time::Instant;
@@ -23,10 +24,10 @@ use crate::cluster::resource;
 
 type Client = MessagingServiceClient<Channel>;
 
-/// More than may be with the consumers of one group.
+/// A message count above the in-flight limit of a consumer group, which is 20,000.
 const MANY: usize = 21_000;
 
-/// A topic `t` of one queue, and a group `g`.
+/// Starts one node with a single-queue topic `t` and a group `g`, and connects a client.
 async fn start(message_type: MessageType) -> (Cluster, Client) {
     let cluster = Cluster::start(1).await;
     let mut admin = cluster.admin(0).await;
@@ -63,7 +64,7 @@ fn grouped(id: &str, message_group: &str) -> v2::Message {
     message
 }
 
-/// Ids of what one receive brings.
+/// Sends one receive request, adjusted by `change`, and returns the IDs of the received messages.
 async fn receive(
     client: &mut Client,
     tag: &str,
@@ -94,7 +95,8 @@ async fn receive(
     ids
 }
 
-/// Asks for what is there already.
+/// Shortens long polling to 1 ms, so that the receive returns only messages that are already
+/// available.
 fn at_once(request: &mut tonic::Request<v2::ReceiveMessageRequest>) {
     let wait = prost_types::Duration { seconds: 0, nanos: 1_000_000 };
     request.get_mut().long_polling_timeout = Some(wait);
@@ -103,7 +105,7 @@ fn at_once(request: &mut tonic::Request<v2::ReceiveMessageRequest>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_is_gone_holds_up_no_other() {
     let (_cluster, mut client) = start(MessageType::Normal).await;
-    // Both filters are known.
+    // Register the filter `a` before the messages for `b` arrive.
     assert!(receive(&mut client, "a", at_once).await.is_empty());
     send(&mut client, (0..MANY).map(|id| tagged(&format!("b-{id}"), "b")).collect()).await;
     let mut taken = 0;
@@ -114,12 +116,12 @@ async fn a_member_that_is_gone_holds_up_no_other() {
         });
         let counts = futures::future::join_all(receives).await;
         taken += counts.iter().sum::<usize>();
-        assert!(counts.iter().any(|count| *count > 0), "only {taken} were handed out");
+        assert!(counts.iter().any(|count| *count > 0), "only {taken} messages were delivered");
     }
     send(&mut client, vec![tagged("a", "a")]).await;
     let deadline = Instant::now() + PATIENCE;
     while receive(&mut client, "a", |_| ()).await != ["a"] {
-        assert!(Instant::now() < deadline, "the member that lives gets nothing");
+        assert!(Instant::now() < deadline, "the live consumer received nothing");
     }
 }
 
@@ -131,14 +133,14 @@ async fn a_backlog_for_one_filter_delays_no_other() {
     }
     send(&mut client, (0..MANY).map(|id| tagged(&format!("b-{id}"), "b")).collect()).await;
     send(&mut client, vec![tagged("a", "a")]).await;
-    // It passes over all of them.
+    // A receive with a third filter moves the cursor past all messages.
     assert!(receive(&mut client, "c", |_| ()).await.is_empty());
     let begin = Instant::now();
     assert_eq!(receive(&mut client, "a", |_| ()).await, ["a"]);
     cluster::report_latency("receive_beside_backlog", begin.elapsed());
 }
 
-/// A receive that is not woken finds its message too, but up to a second later.
+/// A receive that misses its wake-up still gets the message, but up to a second later.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_wakes_the_receive_with_its_filter_among_others() {
     const TAGS: [&str; 3] = ["a", "b", "c"];
@@ -153,7 +155,7 @@ async fn a_message_wakes_the_receive_with_its_filter_among_others() {
     });
     let sends = async {
         for (number, tag) in TAGS.into_iter().cycle().step_by(2).take(9).enumerate() {
-            // Until all three wait.
+            // Give all three receives time to start long polling.
             tokio::time::sleep(Duration::from_millis(100)).await;
             let id = number.to_string();
             send(&mut client, vec![tagged(&id, tag)]).await;
@@ -166,7 +168,7 @@ async fn a_message_wakes_the_receive_with_its_filter_among_others() {
     };
     tokio::select! {
         () = sends => (),
-        _ = futures::future::join_all(members) => panic!("the members ended"),
+        _ = futures::future::join_all(members) => panic!("the consumers stopped"),
     }
 }
 
@@ -181,15 +183,18 @@ async fn a_message_group_that_is_stuck_holds_up_no_other() {
     let begin = Instant::now();
     assert_eq!(receive(&mut client, "*", |_| ()).await, ["free"]);
     cluster::report_latency("receive_beside_backlog", begin.elapsed());
-    // When its invisible time is over, it is delivered again, with those behind it.
+    // After its invisible duration, the stuck message is redelivered with the messages that it
+    // blocked.
     let mut ids = Vec::new();
     while ids.is_empty() {
-        assert!(begin.elapsed() < PATIENCE, "the message group does not go on");
+        assert!(begin.elapsed() < PATIENCE, "the message group is still blocked");
         ids = receive(&mut client, "*", |_| ()).await;
     }
     assert_eq!(ids[..3], ["stuck", "k-0", "k-1"]);
 }
 
+/// The Go push consumer continues with the next message of a response when one fails, which would
+/// break the order.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_goes_on_after_a_failure_gets_one_message_of_each_message_group() {
     let (_cluster, mut client) = start(MessageType::Fifo).await;
@@ -220,7 +225,7 @@ async fn a_client_that_takes_back_call_after_call_is_cut_off() {
         stream.send_reset(h2::Reason::CANCEL);
     }
     let ended = tokio::time::timeout(PATIENCE, connection).await;
-    assert!(ended.expect("the connection stays open").unwrap().is_err());
+    assert!(ended.expect("the connection was not closed").unwrap().is_err());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -253,9 +258,9 @@ async fn a_client_that_takes_back_calls_that_have_begun_is_cut_off() {
             let _ = stream.send_data(frame.clone(), true);
             begun.push(answer);
         }
-        // The answers have begun, and nobody reads on.
+        // Wait for the response headers, then cancel the streams by dropping them.
         drop(futures::future::join_all(begun).await);
     }
     let ended = tokio::time::timeout(PATIENCE, connection).await;
-    assert!(ended.is_ok(), "the connection stays open");
+    assert!(ended.is_ok(), "the connection was not closed");
 }

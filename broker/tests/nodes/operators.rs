@@ -1,4 +1,4 @@
-//! What operators ask of a real node: offsets, dead letters, topics and groups of every kind.
+//! Tests of the admin API: offset resets, dead letters, consumer lag, and topic and group settings.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use crate::cluster::resource;
 
 const WAIT: Duration = Duration::from_millis(300);
 
-/// A node with a topic `t` of one queue, and a group `g`.
+/// Starts one node with a single-queue topic `t` and a group `g`.
 async fn one_queue() -> Cluster {
     let cluster = Cluster::start(1).await;
     let mut admin = cluster.admin(0).await;
@@ -52,7 +52,7 @@ fn tagged(topic: &str, id: &str, tag: &str) -> v2::Message {
     message
 }
 
-/// Receives from `t` until everything was received, and gives all of it up.
+/// Receives `count` messages from `t` and forwards them to the dead-letter queue.
 async fn give_up(cluster: &Cluster, count: usize) {
     let mut client = cluster.client(0).await;
     let mut given_up = 0;
@@ -185,7 +185,7 @@ async fn dead_letters_go_back_page_by_page() {
     let one = admin.redrive_dead_letters(page.clone()).await.unwrap().into_inner();
     assert_eq!(counts(&one), (2, 0, Some(2)));
     assert_eq!(ids(&receive(&cluster, "t").await), ["id-0", "id-1"]);
-    // The same page again: what moved is not there any more.
+    // Repeating the request redrives the rest, because redriven messages have been removed.
     let again = admin.redrive_dead_letters(page).await.unwrap().into_inner();
     assert_eq!(counts(&again), (1, 0, None));
     assert_eq!(ids(&receive(&cluster, "t").await), ["id-2"]);
@@ -216,7 +216,7 @@ async fn dead_letters_are_chosen_by_topic_and_filter() {
     assert_eq!(counts(&answer), (2, 1, None));
     let gone = wire::DeadLettersRequest { to_offset: Some(1), count: 1, ..all() };
     let answer = admin.purge_dead_letters(gone).await.unwrap().into_inner();
-    assert_eq!(counts(&answer), (0, 0, None), "the next one does not go in its place");
+    assert_eq!(counts(&answer), (0, 0, None), "no message beyond `to_offset` is purged");
     let peek = wire::PeekMessagesRequest { topic: "%DLQ%g".into(), count: 2, ..Default::default() };
     let left = admin.peek_messages(peek).await.unwrap().into_inner().messages;
     assert_eq!(ids(&left), ["b"]);

@@ -1,5 +1,6 @@
-//! Consuming by offset: PullMessage, GetOffset, UpdateOffset, QueryOffset. No official client has a
-//! consumer for them, so they are called as they are.
+//! Tests of the gRPC methods for consuming by offset: `PullMessage`, `GetOffset`, `UpdateOffset`
+//! and `QueryOffset`. No official client has a consumer that uses them, so the tests call them
+//! directly.
 
 use std::time::Duration;
 use std::time::Instant;
@@ -24,16 +25,16 @@ use crate::cluster::resource;
 
 const TOPIC: &str = "orders";
 const GROUP: &str = "readers";
-/// For messages that come.
+/// The long polling timeout for pulls that are expected to return messages.
 const WAIT: Duration = Duration::from_secs(20);
 
-/// A topic of one queue, and a client of one node.
+/// A cluster with a single-queue topic, and a client that is connected to one node.
 struct Queue {
     cluster: Cluster,
     client: MessagingServiceClient<Channel>,
 }
 
-/// The answer to one pull.
+/// The response to one pull.
 struct Pulled {
     code: Code,
     bodies: Vec<String>,
@@ -50,12 +51,12 @@ impl Queue {
         admin.create_topic(topic).await.unwrap();
         let group = wire::CreateGroupRequest { name: GROUP.into(), ..Default::default() };
         admin.create_group(group).await.unwrap();
-        // Not the leader, if there is another node: calls are relayed.
+        // Connect to a follower if there is one, so that requests are forwarded.
         let client = cluster.client((leader + 1) % nodes as usize).await;
         Self { cluster, client }
     }
 
-    /// Sends messages of these bodies; a body is the tag, too.
+    /// Sends one message for each body, and uses the body as its tag.
     async fn send(&mut self, bodies: &[&str]) {
         for body in bodies {
             let mut message = message(TOPIC, &format!("id-{body}"), body);
@@ -168,13 +169,13 @@ async fn a_pull_at_the_end_waits_for_the_next_message() {
     let (pulled, waited) = waiting.await.unwrap();
     assert_eq!((pulled.code, pulled.next_offset), (Code::Ok, Some(2)));
     assert_eq!(pulled.bodies, ["b"]);
-    assert!(waited < WAIT, "it was not woken: {waited:?}");
+    assert!(waited < WAIT, "the pull was not woken: {waited:?}");
 
     let (begin, wait) = (Instant::now(), Duration::from_secs(1));
     let nothing = pull(&mut queue.client, (FilterType::Tag, "*"), 2, 32, wait).await;
     assert_eq!((nothing.code, nothing.next_offset), (Code::Ok, Some(2)));
     assert!(nothing.bodies.is_empty());
-    assert!(begin.elapsed() > wait / 2, "it did not wait");
+    assert!(begin.elapsed() > wait / 2, "the pull did not wait");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -214,7 +215,7 @@ async fn a_stored_offset_survives_a_restart() {
     queue.send(&["a", "b", "c"]).await;
     assert_eq!(queue.stored_offset().await.0, Code::OffsetNotFound);
     assert_eq!(queue.store_offset(3).await, Code::Ok);
-    // A consumer may read again what it has read.
+    // A consumer may rewind its offset.
     assert_eq!(queue.store_offset(2).await, Code::Ok);
     assert_eq!(queue.stored_offset().await, (Code::Ok, 2));
     queue.cluster.stop_node(0).await;
@@ -251,7 +252,7 @@ async fn messages_that_were_sent_together_are_read_from_the_disk_together() {
     let body = "x".repeat(1000);
     let messages = (0..1000).map(|number| message(TOPIC, &format!("id-{number}"), &body)).collect();
     assert_eq!(code(&cluster::send(&mut queue.client, messages).await.status), Code::Ok);
-    // Nothing is in memory any more.
+    // Restart the node to clear its caches.
     queue.cluster.stop_node(0).await;
     queue.cluster.start_node(0).await;
     queue.cluster.ready().await;
@@ -263,12 +264,13 @@ async fn messages_that_were_sent_together_are_read_from_the_disk_together() {
         assert_eq!(pulled.code, Code::Ok);
         (offset, count) = (pulled.next_offset.unwrap(), count + pulled.bodies.len());
     }
-    // They are 1 MB in one log entry. Tests beside this one read, too.
+    // The messages form one log entry of 1 MB. The limit is generous because concurrent tests also
+    // read.
     let read = read_bytes() - before;
     assert!(read < 500_000_000, "{read} bytes were read for 1000 messages of 1000 bytes");
 }
 
-/// Bytes that this process has read, from wherever.
+/// Returns the number of bytes that this process has read from any source.
 fn read_bytes() -> u64 {
     let text = std::fs::read_to_string("/proc/self/io").unwrap();
     text.lines().find_map(|line| line.strip_prefix("rchar: ")).unwrap().parse().unwrap()

@@ -1,4 +1,5 @@
-//! What careless classic clients do, and official ones cannot be made to do: frames written by hand.
+//! Tests of the remoting protocol with hand-written frames, for cases that the official clients
+//! cannot be made to produce.
 
 use std::time::Duration;
 use std::time::Instant;
@@ -22,8 +23,9 @@ use crate::cluster;
 use crate::cluster::Cluster;
 use crate::cluster::PATIENCE;
 
-/// In the system flag of a pull.
+/// The bit in the `sysFlag` of a pull that enables long polling.
 const WAITS: i64 = 2;
+/// The bit in the `sysFlag` of a pull that marks the request as containing a subscription.
 const HAS_FILTER: i64 = 4;
 
 struct Client(TcpStream);
@@ -46,15 +48,15 @@ impl Client {
         loop {
             let next = tokio::time::timeout(PATIENCE, read_frame(&mut self.0, |_| true)).await;
             let next =
-                next.expect("no answer in time").unwrap().expect("the connection was closed");
-            // Others are notices.
+                next.expect("timed out waiting for a response").unwrap().expect("the connection was closed");
+            // Skip notifications from the broker.
             if next.is_response() {
                 return next;
             }
         }
     }
 
-    /// Asks again while there is no leader, or it is slow. Any other refusal fails the test.
+    /// Retries a request while the leader is missing or slow. Any other error fails the test.
     async fn until_done(&mut self, code: i32, fields: &[(&str, String)], body: &str) -> Frame {
         let started = Instant::now();
         loop {
@@ -67,11 +69,11 @@ impl Client {
         }
     }
 
-    /// Waits for a notice or an answer with this code.
+    /// Waits for a notification or a response with the given code.
     async fn until_told(&mut self, code: i32) -> Frame {
         loop {
             let next = tokio::time::timeout(PATIENCE, read_frame(&mut self.0, |_| true)).await;
-            let next = next.expect("nothing in time").unwrap().expect("the connection was closed");
+            let next = next.expect("timed out waiting for a frame").unwrap().expect("the connection was closed");
             if next.code == code {
                 return next;
             }
@@ -106,7 +108,7 @@ impl Client {
         records.iter().map(|it| String::from_utf8(it.body.to_vec()).unwrap()).collect()
     }
 
-    /// Waits until there is a message at `offset` of the retries.
+    /// Waits for the message at `offset` in the retry topic of group `g`.
     async fn retry(&mut self, offset: i64) -> Record {
         let started = Instant::now();
         loop {
@@ -119,7 +121,7 @@ impl Client {
         }
     }
 
-    /// As the tools look for the id that they show.
+    /// Queries messages by unique key, as RocketMQ's admin tools do.
     async fn find(&mut self, topic: &str, id: &str) -> Vec<Record> {
         let fields =
             [("topic", topic.into()), ("key", id.into()), ("_UNIQUE_KEY_QUERY", "true".into())];
@@ -131,13 +133,13 @@ impl Client {
             ("group", "g".into()),
             ("originTopic", "t".into()),
             ("offset", record.physical_offset.to_string()),
-            // A second later.
+            // Level 1 is a delay of one second.
             ("delayLevel", "1".into()),
         ];
         self.ask(codes::CONSUMER_SEND_MSG_BACK, &fields, "").await.code
     }
 
-    /// Returns the offset at which the group then resumes.
+    /// Commits `offset`, and returns the offset at which the group would then resume.
     async fn commit(&mut self, offset: u64) -> String {
         let queue: [(&str, String); 3] =
             [("topic", "t".into()), ("consumerGroup", "g".into()), ("queueId", "0".into())];
@@ -147,7 +149,7 @@ impl Client {
         self.ask(codes::QUERY_CONSUMER_OFFSET, &queue, "").await.text("offset").to_owned()
     }
 
-    /// Locks queues. Like consumers in order, it asks again when that took too long.
+    /// Locks queues. Like an orderly consumer, it retries if the request times out.
     async fn lock(&mut self, body: &str) -> Frame {
         loop {
             let answer = self.ask(codes::LOCK_BATCH_MQ, &[], body).await;
@@ -157,7 +159,7 @@ impl Client {
         }
     }
 
-    /// Ids of those who share the queues of the group.
+    /// Returns the JSON list of the client IDs that share the queues of group `g`.
     async fn members(&mut self) -> String {
         self.members_of("g").await
     }
@@ -168,7 +170,8 @@ impl Client {
         String::from_utf8(listed.body.to_vec()).unwrap()
     }
 
-    /// Waits until the group has just these members. Returns when the first list with other ones came, if any did.
+    /// Waits until the members of group `g` are exactly `ids`. Returns the time of the first
+    /// response with a different list, if there was one.
     async fn until_listed(&mut self, ids: &[&str]) -> Option<Instant> {
         let (started, mut first_wrong) = (Instant::now(), None);
         let group = [("consumerGroup", "g".to_owned())];
@@ -186,8 +189,8 @@ impl Client {
         }
     }
 
-    /// Waits for a route with two of three nodes: without the one that is `dead`, or else without the leader. Returns it,
-    /// and the node of each broker name.
+    /// Waits for a route that uses two of the three nodes: it omits `dead` if given, and otherwise
+    /// the leader. Returns the route and the node index of each broker name.
     async fn until_routed(
         &mut self,
         cluster: &Cluster,
@@ -213,7 +216,7 @@ impl Client {
             if nodes.len() == 3 && unused == [left_out] {
                 return (route, nodes);
             }
-            assert!(started.elapsed() < PATIENCE, "all but node {left_out} are due: {answer:?}");
+            assert!(started.elapsed() < PATIENCE, "expected a route with all nodes except {left_out}: {answer:?}");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
@@ -226,7 +229,7 @@ impl Client {
     }
 }
 
-/// A node with topic `t` and group `g`, and a client.
+/// Starts one node with a topic `t` and a group `g`, and connects a client.
 async fn start() -> (Cluster, Client) {
     let cluster = Cluster::start(1).await;
     cluster.create("t", "g").await;
@@ -323,7 +326,7 @@ async fn sends_that_arrive_together_keep_their_own_queues_and_answers() {
     let bodies = reader.bodies("t").await;
     assert_eq!(Vec::from_iter(bodies.iter().map(|it| it.parse::<i32>().unwrap())), first_queue);
 
-    // A client that needs no answers closes its connection at once.
+    // A client that needs no response closes its connection right after sending.
     client.0.write_all(&sends(40..41)).await.unwrap();
     drop(client);
     assert_eq!(reader.pull("t", 20, HAS_FILTER | WAITS).await.1.len(), 1);
@@ -362,7 +365,7 @@ async fn a_compacted_topic_has_what_was_sent_last() {
     };
     cluster.admin(0).await.create_topic(table).await.unwrap();
     for body in ["a", "b", "c"] {
-        // One object that is filled again.
+        // The producer reuses one message object, so the ID stays the same.
         let sent = client.send("table", &[("UNIQ_KEY", "one"), ("KEYS", "k")], body).await;
         assert_eq!(sent.code, codes::SUCCESS, "{sent:?}");
     }
@@ -376,7 +379,7 @@ async fn a_compacted_topic_has_what_was_sent_last() {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_message_that_is_given_back_comes_again() {
     let (mut cluster, mut client) = start().await;
-    // As if it had been forwarded from another topic.
+    // Both messages have the same ID, as if they had been forwarded from another topic.
     for body in ["a", "b"] {
         client.send("t", &[("UNIQ_KEY", "one")], body).await;
     }
@@ -389,16 +392,16 @@ async fn every_message_that_is_given_back_comes_again() {
     assert_eq!(client.give_back(&retries[0]).await, codes::SUCCESS);
     assert_eq!(client.retry(2).await.reconsume_times, 2);
 
-    // The group begins again, and the same message fails.
+    // The group rewinds, and the same message fails again.
     client.commit(2).await;
     client.commit(0).await;
     assert_eq!(client.give_back(&records[0]).await, codes::SUCCESS);
     client.retry(3).await;
 
-    // The tools ask for the id that they show.
+    // Admin tools query a retry by the original message ID, which is the ID that they display.
     assert_eq!(client.find("%RETRY%g", "one").await[0].queue_offset, 3);
 
-    // The node forgets in a restart when the group began again.
+    // A restart makes the node forget when the group rewound.
     client.commit(2).await;
     client.commit(0).await;
     cluster.stop_node(0).await;
@@ -417,7 +420,7 @@ async fn a_message_that_waits_is_found_by_its_id() {
         assert_eq!(sent.code, codes::SUCCESS, "{sent:?}");
         let found = client.find("t", id).await;
         assert_eq!(Vec::from_iter(found.iter().map(|it| &*it.body)), [id.as_bytes()]);
-        assert!(found[0].queue_offset > 0, "it would be shown as consumed");
+        assert!(found[0].queue_offset > 0, "tools would show the message as consumed");
     }
     assert!(client.bodies("t").await.is_empty());
 }
@@ -433,7 +436,7 @@ async fn properties_are_as_long_as_clients_can_read() {
         let sent = client.send("t", &[("UNIQ_KEY", "one"), ("k", value.as_str())], "x").await;
         assert_eq!(sent.code, code, "{}", sent.remark);
     }
-    // The broker adds properties of its own, most of them to retries.
+    // The broker adds system properties, mostly to retries.
     let (_, records) = client.pull("t", 0, HAS_FILTER).await;
     assert_eq!(client.give_back(&records[0]).await, codes::SUCCESS);
     let retry = client.retry(0).await;
@@ -451,7 +454,7 @@ async fn a_body_that_is_not_compressed_as_it_says_is_refused() {
     assert_eq!(sent.code, codes::MESSAGE_ILLEGAL, "{}", sent.remark);
 }
 
-/// `raftmq migrate` copies dead letters into it.
+/// `raftmq migrate` creates this topic to copy dead letters into it.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_topic_for_the_dead_letters_of_a_group_can_be_created() {
     let (_cluster, mut client) = start().await;
@@ -475,13 +478,13 @@ async fn a_waiting_pull_heeds_a_new_filter() {
     producer.send("t", &[("TAGS", "new")], "x").await;
     let (answer, records) = pulling.await.unwrap();
     if records.is_empty() {
-        assert_eq!(answer.text("nextBeginOffset"), "0", "it passed over a message");
+        assert_eq!(answer.text("nextBeginOffset"), "0", "the pull skipped a message");
     }
     let (answer, records) = client.pull("t", 0, WAITS).await;
     assert_eq!(records.len(), 1, "{answer:?}");
 }
 
-/// Until then, nobody takes over its queues.
+/// No other member takes over the queues until the dead member has left.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_dies_while_it_waits_for_messages_leaves_its_group_at_once() {
     let (cluster, mut member) = start().await;
@@ -502,19 +505,20 @@ async fn a_member_that_dies_while_it_waits_for_messages_leaves_its_group_at_once
     for request in [pull, heartbeat] {
         other.0.write_all(&request.encode()).await.unwrap();
     }
-    // Nothing is sent to it after that: a failed write would show that it has gone.
+    // The broker sends nothing after this notification, so no failed write can reveal the
+    // disconnect.
     other.until_told(codes::NOTIFY_CONSUMER_IDS_CHANGED).await;
     let mut is_listed = async || member.members().await.contains("dying");
     assert!(is_listed().await);
     drop(other);
     let since = Instant::now();
     while is_listed().await {
-        assert!(since.elapsed() < Duration::from_secs(10), "its pull goes on");
+        assert!(since.elapsed() < Duration::from_secs(10), "the pending pull keeps the member in its group");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// The leader believes a follower for more than a minute that a client is connected to it.
+/// The leader trusts a follower's report of a connected client for more than a minute.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_gives_itself_another_id_is_one_member() {
     let cluster = Cluster::start(3).await;
@@ -553,9 +557,9 @@ async fn a_client_is_in_several_groups_and_every_node_names_the_same_members() {
     let since = Instant::now();
     for (group, ids) in [("g", ["a", "b"]), ("h", ["a", "c"])] {
         let expected = json!({ "consumerIdList": ids }).to_string();
-        // A follower tells the leader of a heartbeat after it has answered.
+        // A follower responds to a heartbeat before it reports the client to the leader.
         while clients[0].members_of(group).await != expected {
-            assert!(since.elapsed() < PATIENCE, "group {group} is not {ids:?}");
+            assert!(since.elapsed() < PATIENCE, "the members of group {group} are not {ids:?}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         for client in &mut clients {
@@ -564,7 +568,7 @@ async fn a_client_is_in_several_groups_and_every_node_names_the_same_members() {
     }
 }
 
-/// As two applications on one machine with the same instance name.
+/// Two applications on one machine have the same client ID if they use the same instance name.
 #[tokio::test(flavor = "multi_thread")]
 async fn processes_with_one_client_id_stay_members_of_their_own_groups() {
     let cluster = Cluster::start(3).await;
@@ -578,7 +582,8 @@ async fn processes_with_one_client_id_stay_members_of_their_own_groups() {
         processes.push(client);
     }
     let (only, since) = (json!({ "consumerIdList": ["same"] }).to_string(), Instant::now());
-    // The newest first: once the leader has heard of it, the others would be gone.
+    // Check the newest member first: a bug would evict the others once the leader has registered
+    // it.
     for group in ["j", "i", "h", "g"] {
         while processes[0].members_of(group).await != only {
             assert!(since.elapsed() < PATIENCE, "group {group} has lost its member");
@@ -597,7 +602,7 @@ async fn a_member_that_joins_a_group_of_grpc_consumers_is_told_why_it_gets_no_qu
     let mut first = cluster.client(0).await;
     let answer = first.heartbeat(cluster::request(heartbeat, PATIENCE)).await.unwrap();
     assert_eq!(cluster::code(&answer.into_inner().status), v2::Code::Ok);
-    // Who came first is told by the millisecond.
+    // The broker compares join times with millisecond resolution.
     tokio::time::sleep(Duration::from_millis(5)).await;
     late.heartbeat("late", "*", 1).await;
     let group = [("consumerGroup", "g".to_owned())];
@@ -667,7 +672,7 @@ async fn a_transaction_ends_whose_topic_is_named_without_the_namespace() {
     let sent = client.send("space%t", &[("TRAN_MSG", "true"), ("UNIQ_KEY", "one")], "x").await;
     let place = i64::from_str_radix(&sent.text("msgId")[16..], 16).unwrap();
     let end = [
-        // Another topic.
+        // Without the namespace, this name belongs to a different topic.
         ("topic", "t".into()),
         ("msgId", "one".into()),
         ("commitLogOffset", place.to_string()),
@@ -689,7 +694,7 @@ async fn a_send_is_taken_that_was_written_for_another_broker_group() {
 #[tokio::test(flavor = "multi_thread")]
 async fn tools_hear_of_groups_what_is_true() {
     let (_cluster, mut tool) = start().await;
-    // It is in another cluster, which they ask next.
+    // An unknown group has no offsets. It may be in another cluster, which the tools query next.
     let fields = [("consumerGroup", "elsewhere".into())];
     let progress = tool.ask(codes::GET_CONSUME_STATS, &fields, "").await;
     assert!(progress.body.ends_with(br#""offsetTable":{}}"#), "{progress:?}");
@@ -703,7 +708,7 @@ async fn tools_hear_of_groups_what_is_true() {
         let producers = tool.ask(codes::GET_PRODUCER_CONNECTION_LIST, &fields, "").await;
         assert_eq!(producers.code, expected, "{producers:?}");
     }
-    // Name servers list its retries, though there are none yet.
+    // Name servers list the group's retry topic before it has any messages, so tools query it.
     let retries = [("topic", "%RETRY%g".into())];
     let stats = tool.ask(codes::GET_TOPIC_STATS_INFO, &retries, "").await;
     let text = String::from_utf8_lossy(&stats.body);
@@ -713,7 +718,7 @@ async fn tools_hear_of_groups_what_is_true() {
 #[tokio::test(flavor = "multi_thread")]
 async fn tools_see_a_group_that_broadcasts_among_those_of_its_topic() {
     let (cluster, mut tool) = start().await;
-    // It never says how far it is.
+    // A broadcast consumer never commits offsets.
     tool.heartbeat("c", "*", 1).await;
     let groups = tool.ask(codes::QUERY_TOPIC_CONSUME_BY_WHO, &[("topic", "t".into())], "").await;
     assert_eq!(&groups.body[..], br#"{"groupList":["g"]}"#, "{groups:?}");
@@ -732,7 +737,8 @@ async fn tools_set_the_retry_policy_of_a_group() {
         json!({ "type": "EXPONENTIAL", "exponentialRetryPolicy": growing }),
     ];
     for policy in policies {
-        // The second is what they write when they change something else.
+        // Tools send the second value when they change an unrelated setting. It must keep the
+        // policy.
         for said in [policy.clone(), json!({ "type": "CUSTOMIZED" })] {
             let config = json!({ "groupName": "g", "groupRetryPolicy": said }).to_string();
             let changed = tool.ask(codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP, &[], config).await;
@@ -793,7 +799,7 @@ async fn tools_find_every_field_that_they_insist_on() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_figures_of_all_broker_names_add_up_to_what_was_sent() {
-    // Three does not divide it.
+    // The count is not divisible by the three broker names.
     const SENT: u64 = 7;
     let (_cluster, mut tool) = start().await;
     let at = |number: u64| ("bname", format!("broker-a.{}", number % 3));
@@ -830,7 +836,8 @@ async fn a_topic_that_is_made_anew_is_read_from_its_beginning() {
     client.send("t", &[], "new").await;
     let (answer, _) = client.pull("t", 3, HAS_FILTER).await;
     assert_eq!((answer.code, answer.text("nextBeginOffset")), (codes::PULL_OFFSET_MOVED, "0"));
-    // Another message has its offset now. The client sends it to the retries itself.
+    // The offset now belongs to another message. On this error, the client sends its message to the
+    // retry topic itself.
     assert_ne!(client.give_back(&records[0]).await, codes::SUCCESS);
 }
 
@@ -847,9 +854,9 @@ async fn who_reads_a_queue_in_order_says_how_far_the_group_is() {
     let lock = json!({ "consumerGroup": "g", "clientId": "now", "mqSet": [queue] }).to_string();
     assert_eq!(now.lock(&lock).await.code, codes::SUCCESS);
     assert_eq!(now.commit(2).await, "2");
-    assert_eq!(before.commit(1).await, "2", "a late commit set the group back");
+    assert_eq!(before.commit(1).await, "2", "a late commit rewound the group");
     assert_eq!(tool.commit(1).await, "1");
-    // Java clients before 5.0 ask so when they could not learn the offset.
+    // Java clients before 5.0 pull from offset -1 if they failed to query the committed offset.
     let (answer, records) = now.pull("t", -1, HAS_FILTER).await;
     assert_eq!(records.first().map(|it| it.queue_offset), Some(1), "{answer:?}");
 }
@@ -866,20 +873,20 @@ async fn a_member_that_has_left_does_not_set_the_others_back() {
     let leave = |id: &str| [("clientID", id.to_owned()), ("consumerGroup", "g".to_owned())];
     left.ask(codes::UNREGISTER_CLIENT, &leave("left"), "").await;
     assert_eq!(stays.commit(2).await, "2");
-    assert_eq!(left.commit(1).await, "2", "a late commit set the group back");
-    assert_eq!(left.commit(3).await, "3", "its last commit is lost");
-    assert_eq!(stays.commit(2).await, "2", "a member cannot seek");
+    assert_eq!(left.commit(1).await, "2", "a late commit rewound the group");
+    assert_eq!(left.commit(3).await, "3", "the final commit of the departed member was lost");
+    assert_eq!(stays.commit(2).await, "2", "a current member must be able to seek backwards");
     // A tool may share its connection with a consumer of another group.
     let heartbeat = json!({ "clientID": "tool", "consumerDataSet": [{ "groupName": "other" }] });
     assert_eq!(tool.ask(codes::HEART_BEAT, &[], heartbeat.to_string()).await.code, codes::SUCCESS);
     assert_eq!(tool.commit(1).await, "1");
     stays.ask(codes::UNREGISTER_CLIENT, &leave("stays"), "").await;
-    assert_eq!(stays.commit(0).await, "0", "the last member cannot reset its group");
+    assert_eq!(stays.commit(0).await, "0", "the last member must be able to rewind its group");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lock_survives_the_leader() {
-    /// How long a client relies on a lock without renewing it.
+    /// The time for which a client relies on a lock without renewing it.
     const RELIED_ON: Duration = Duration::from_secs(30);
     let mut cluster = Cluster::start(3).await;
     cluster.create("t", "g").await;
@@ -898,7 +905,7 @@ async fn a_lock_survives_the_leader() {
     assert!(gets_lock("a").await);
     cluster.stop_node(leader).await;
     let got = [gets_lock("b").await, gets_lock("a").await];
-    assert!(got == [false, true] || since.elapsed() > RELIED_ON, "b and a got {got:?}");
+    assert!(got == [false, true] || since.elapsed() > RELIED_ON, "lock results for b and a: {got:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -915,7 +922,7 @@ async fn a_connection_to_a_follower_survives_the_leader() {
     client.until_done(codes::SEND_MESSAGE, &send, "before").await;
     client.until_done(codes::UPDATE_CONSUMER_OFFSET, &commit, "").await;
 
-    // Without handing over.
+    // Stop the leader without transferring leadership.
     cluster.nodes[leader].take().unwrap().stop().await;
     client.until_done(codes::SEND_MESSAGE, &send, "after").await;
     let resumes = client.until_done(codes::QUERY_CONSUMER_OFFSET, &queue, "").await;
@@ -924,13 +931,15 @@ async fn a_connection_to_a_follower_survives_the_leader() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_leader_lists_the_members_that_followers_know() {
-    /// A leader does not wait for the members at a node that has been silent for so long.
+    /// A leader stops waiting for the consumer list of a node that has been unreachable for this
+    /// long.
     const SILENT_AFTER: Duration = Duration::from_secs(2);
     let mut cluster = Cluster::start(3).await;
     cluster.create("t", "g").await;
     cluster.agree().await;
     let leader = cluster.leader().await;
-    // One at each follower: whichever leads next has to learn of the other.
+    // Connect one member to each follower, so that the next leader must learn about the other
+    // member.
     let mut members = Vec::new();
     for (id, node) in [("a", (leader + 1) % 3), ("b", (leader + 2) % 3)] {
         let mut member = Client(TcpStream::connect(cluster.address(node)).await.unwrap());
@@ -938,7 +947,8 @@ async fn a_new_leader_lists_the_members_that_followers_know() {
         members.push(member);
     }
     let since = Instant::now();
-    // Without handing over, so that the next leader has heard from the other follower when it begins.
+    // Do not transfer leadership, so that the next leader has had contact with the other follower
+    // when its term starts.
     cluster.nodes[leader].take().unwrap().stop().await;
     let asking = members.iter_mut().map(|member| member.until_listed(&["a", "b"]));
     for incomplete in futures::future::join_all(asking).await.into_iter().flatten() {
@@ -955,7 +965,7 @@ async fn every_node_finds_a_message_by_its_offset_id() {
     let connect = async |node| Client(TcpStream::connect(cluster.address(node)).await.unwrap());
     let sent = connect(cluster.leader().await).await.send("t", &[], "x").await;
     assert_eq!(sent.code, codes::SUCCESS, "{sent:?}");
-    // The address of the node comes first.
+    // The offset ID starts with the address of the node.
     let place = i64::from_str_radix(&sent.text("msgId")[16..], 16).unwrap();
     cluster.agree().await;
     for node in 0..3 {
@@ -991,7 +1001,7 @@ async fn routes_leave_a_dead_node_and_return_to_followers_when_it_is_back() {
     let (dead, follower) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.stop_node(dead).await;
     let mut client = Client(TcpStream::connect(cluster.address(follower)).await.unwrap());
-    // The leader takes its place.
+    // The leader replaces the dead follower in the route.
     client.until_routed(&cluster, "t", Some(dead)).await;
     cluster.start_node(dead).await;
     cluster.ready().await;
@@ -1013,7 +1023,7 @@ async fn a_topic_with_one_queue_takes_messages_when_the_node_of_its_name_is_dead
     assert_ne!(dead, next, "{route}");
     cluster.stop_node(dead).await;
 
-    // A producer still has that route and tries the next name.
+    // A producer with the stale route tries the next broker name.
     let mut producer = Client(TcpStream::connect(cluster.address(next)).await.unwrap());
     let fields = [
         ("bname", "broker-a.1".to_owned()),
@@ -1032,7 +1042,8 @@ async fn a_topic_with_one_queue_takes_messages_when_the_node_of_its_name_is_dead
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 
-    // A consumer finds it in the only queue, where the next route has the first name.
+    // A consumer reads the message from the only queue, at the node that now has the first broker
+    // name.
     let (_, nodes) = producer.until_routed(&cluster, "one", Some(dead)).await;
     let mut consumer = Client(TcpStream::connect(cluster.address(nodes[0])).await.unwrap());
     let started = Instant::now();
@@ -1068,7 +1079,7 @@ async fn large_requests_hold_up_nobody() {
         let since = Instant::now();
         loop {
             let sent = client.ask(codes::SEND_MESSAGE, &fields, batch.clone()).await;
-            // On a busy machine a debug build may need longer than the time limit of a send.
+            // On a busy machine, a debug build may exceed the send timeout.
             let is_late = sent.code == codes::SERVICE_NOT_AVAILABLE;
             if !is_late || since.elapsed() > PATIENCE {
                 return sent;

@@ -1,6 +1,8 @@
-//! What waits outlives its segment: nodes whose log is a few segments long, delayed messages and half
-//! messages that were stored long before. So does the newest message of each key in a compacted topic. And topics that
-//! keep messages for a shorter time than nodes.
+//! Tests of log retention, including per-topic retention.
+//!
+//! Delayed messages, half messages and the latest message of each key in a compacted topic must
+//! outlive the segment that first stored them. The nodes here retain only a few segments, so
+//! retention has to relocate these messages.
 
 use std::time::Duration;
 use std::time::Instant;
@@ -25,22 +27,26 @@ use crate::damage::segments;
 use crate::find::give_back;
 use crate::find::history;
 
-/// Tests share few cores: how late a message may be that comes at all.
+/// The maximum tolerated delay of a delivery or a deletion. It is generous because tests share few
+/// cores.
 const LATE_MS: u64 = 20_000;
-/// Messages of this size are sent to let segments go.
+/// The size of the filler messages that push old segments out of the log.
 const TRAFFIC_BYTES: usize = 1 << 20;
-/// Number of these messages: twice what retention keeps.
+/// The number of filler messages that add up to twice the retention size.
 const TRAFFIC: usize = 8;
-/// The newest 8 MiB can be read from memory without their files.
+/// The number of filler messages that also evict the newest 8 MiB of the log, which can be read
+/// from memory without their files.
 const TRAFFIC_BEYOND_MEMORY: usize = 12;
 
-/// Three nodes with a topic `t` for what waits, `traffic` for what lets it go, and a group `g`.
+/// Starts three nodes with a topic `t` for pending messages, a topic `traffic` for filler, and a
+/// group `g`.
 async fn nodes() -> Cluster {
     let cluster = Cluster::start_with(3, |config| {
         config.segment_bytes = 64 << 10;
         config.retention_bytes = 4 << 20;
         config.retention_interval = Duration::from_millis(200);
-        // A half message is checked all the time, which resets its timer, and never given up.
+        // Half messages are checked every second, which resets their timers, and never run out of
+        // checks.
         config.transaction_timeout = Duration::from_secs(1);
         config.transaction_check_interval = Duration::from_secs(1);
         config.transaction_check_max = 1_000_000;
@@ -58,7 +64,7 @@ async fn nodes() -> Cluster {
     cluster
 }
 
-/// A message with everything a producer can give it.
+/// Returns a message with user properties, keys, a tag, a born host and a trace context.
 fn complete(id: &str) -> v2::Message {
     let mut sent = message("t", id, &format!("{id}: {}", "0123456789".repeat(500)));
     sent.user_properties = (0..3).map(|n| (format!("name-{n}"), format!("{id} {n}"))).collect();
@@ -85,10 +91,10 @@ fn now_ms() -> u64 {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_millis() as u64
 }
 
-/// A message that waits.
+/// A delayed or half message that is not in its queue yet.
 struct Waiting {
     id: String,
-    /// 0: a half message.
+    /// The due time as Unix time in milliseconds, or 0 for a half message.
     due_ms: u64,
     recall_handle: String,
 }
@@ -115,7 +121,7 @@ async fn send_half(cluster: &Cluster, id: &str) -> Waiting {
     Waiting { id: id.into(), due_ms: 0, recall_handle: String::new() }
 }
 
-/// Where the log of each node begins, as its status and its files tell.
+/// Returns the first log index of each node, according to both its status and its segment files.
 async fn begins(cluster: &Cluster) -> Vec<u64> {
     let statuses = cluster.status(0).await;
     assert_eq!(statuses.len(), 3, "{statuses:?}");
@@ -129,7 +135,8 @@ async fn begins(cluster: &Cluster) -> Vec<u64> {
     statuses.iter().map(of_node).collect()
 }
 
-/// Sends this many messages, and waits until every node has deleted the segments that hold what was stored before.
+/// Sends `traffic` filler messages, and waits until every node has deleted the segments of all
+/// earlier entries.
 async fn until_deleted(cluster: &Cluster, name: &str, traffic: usize) {
     let last = cluster.status(0).await.iter().map(|status| status.last_log_index).max().unwrap();
     let body = "x".repeat(TRAFFIC_BYTES);
@@ -142,13 +149,13 @@ async fn until_deleted(cluster: &Cluster, name: &str, traffic: usize) {
         if begins.iter().all(|begin| *begin > last) {
             return;
         }
-        assert!(started.elapsed() < PATIENCE, "{name}: {begins:?} hold what ends with {last}");
+        assert!(started.elapsed() < PATIENCE, "{name}: the logs start at {begins:?}, not after index {last}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// A delayed message that waits still when its segment has gone, and the one to which it was carried. The delay doubles
-/// until it is long enough.
+/// Sends a delayed message that is still pending after retention has deleted both its original
+/// segment and the segment to which it was relocated. Doubles the delay until it is long enough.
 async fn send_outlived(cluster: &Cluster, name: &str) -> Waiting {
     let mut seconds = 6;
     while seconds < 200 {
@@ -160,16 +167,17 @@ async fn send_outlived(cluster: &Cluster, name: &str) -> Waiting {
         if now_ms() < delayed.due_ms {
             return delayed;
         }
-        // The machine is slow today: it came in the middle of the traffic, and may have gone with it.
+        // On a slow machine, the message became due during the filler and may have been deleted
+        // with it.
         let mut client = cluster.client(0).await;
         let got = cluster::receive(&mut client, "t", "g", Duration::from_secs(1)).await;
         cluster::ack(&mut client, "t", "g", &got).await;
         seconds *= 2;
     }
-    panic!("segments take too long to go");
+    panic!("retention is too slow to delete the segments");
 }
 
-/// As one node finds it.
+/// Looks up a message by ID in the local state of node `number`.
 async fn find(cluster: &Cluster, number: usize, id: &str) -> wire::FoundMessage {
     let request = wire::FindMessagesRequest {
         topic: "t".into(),
@@ -184,7 +192,7 @@ async fn find(cluster: &Cluster, number: usize, id: &str) -> wire::FoundMessage 
     found.remove(0)
 }
 
-/// Every node finds what waits, and can read it.
+/// Asserts that every node finds the pending messages and reads them intact.
 async fn assert_found(cluster: &Cluster, waiting: &[&Waiting]) {
     cluster.agree().await;
     for number in 0..3 {
@@ -203,7 +211,8 @@ async fn assert_found(cluster: &Cluster, waiting: &[&Waiting]) {
     }
 }
 
-/// The next message of `t` is this one, comes at `due_ms` and is whole on every node.
+/// Asserts that the next message of `t` is `id`, that it is delivered at `due_ms`, and that it is
+/// intact on every node.
 async fn assert_delivered(cluster: &Cluster, id: &str, due_ms: u64) {
     let mut client = cluster.client(0).await;
     let (got, came_ms) = loop {
@@ -213,11 +222,11 @@ async fn assert_delivered(cluster: &Cluster, id: &str, due_ms: u64) {
         }
         if now_ms() >= due_ms + LATE_MS {
             let found = find(cluster, 0, id).await;
-            panic!("{id} did not come: {found:#?}");
+            panic!("{id} was not delivered: {found:#?}");
         }
     };
-    assert!(came_ms >= due_ms, "{id} came early");
-    assert!(came_ms < due_ms + LATE_MS, "{id} came late");
+    assert!(came_ms >= due_ms, "{id} was delivered early");
+    assert!(came_ms < due_ms + LATE_MS, "{id} was delivered late");
     assert_eq!(got.len(), 1, "{got:?}");
     assert_complete(&got[0], id);
     let answer = cluster::ack(&mut client, "t", "g", &got).await;
@@ -245,7 +254,7 @@ async fn assert_history(cluster: &Cluster, id: &str, expected: &[Kind]) {
     let events = history(cluster, &found).await;
     let kinds: Vec<Kind> = events.iter().map(wire::HistoryEvent::kind).collect();
     assert_eq!(kinds, expected, "{events:#?}");
-    assert_eq!(events[0].time_ms, 0, "the log no longer holds that entry: {events:#?}");
+    assert_eq!(events[0].time_ms, 0, "the original entry should have been deleted: {events:#?}");
 }
 
 async fn end(cluster: &Cluster, id: &str, resolution: TransactionResolution) {
@@ -295,12 +304,12 @@ async fn change_leader(cluster: &Cluster) {
     cluster.admin(leader).await.transfer_leader(request).await.unwrap();
     let started = Instant::now();
     while cluster.leader().await != next {
-        assert!(started.elapsed() < PATIENCE, "node {next} does not lead");
+        assert!(started.elapsed() < PATIENCE, "node {next} did not become the leader");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// A topic `table` that has the newest message of two keys, of which one is deleted.
+/// Creates the compacted topic `table` with two keys: one is overwritten, and the other is deleted.
 async fn create_table(cluster: &Cluster) {
     let table =
         wire::CreateTopicRequest { name: "table".into(), compacted: true, ..Default::default() };
@@ -315,14 +324,14 @@ async fn create_table(cluster: &Cluster) {
     assert_eq!(code(&refused.status), Code::IllegalMessageKey, "{refused:?}");
 }
 
-/// What a new group reads from `table`.
+/// Asserts that a new group reads only the latest message of each key from `table`.
 async fn assert_table(cluster: &Cluster, group: &str) {
     let create = wire::CreateGroupRequest { name: group.into(), ..Default::default() };
     cluster.admin(0).await.create_group(create).await.unwrap();
     let (mut client, mut rows) = (cluster.client(0).await, Vec::new());
     while rows.len() < 2 {
         let got = cluster::receive(&mut client, "table", group, Duration::from_secs(5)).await;
-        assert!(!got.is_empty(), "there is nothing but {rows:?}");
+        assert!(!got.is_empty(), "received only {rows:?}");
         rows.extend(got.into_iter().map(|row| {
             let keys = row.system_properties.unwrap().keys;
             format!("{}={}", keys[0], String::from_utf8_lossy(&row.body))
@@ -391,7 +400,7 @@ async fn assert_pending_messages_outlive_their_segment(meanwhile: Meanwhile) {
     assert!(more.is_empty(), "{more:?}");
 }
 
-/// A group that received a message and never came back held the log forever.
+/// Regression test: a group that received a message and never returned pinned the log forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_group_abandoned_holds_the_log_for_one_more_retention() {
     let cluster = Cluster::start_with(1, |config| {
@@ -419,14 +428,14 @@ async fn what_a_group_abandoned_holds_the_log_for_one_more_retention() {
         let found = find(&cluster, 0, "abandoned").await.whereabouts();
         let since_visible = Instant::now().saturating_duration_since(visible);
         if found == Whereabouts::Gone {
-            assert!(since_visible > Duration::from_secs(2), "it went after {since_visible:?}");
+            assert!(since_visible > Duration::from_secs(2), "the message was deleted after only {since_visible:?}");
             return;
         }
-        assert!(since_visible < PATIENCE, "it holds the log forever");
+        assert!(since_visible < PATIENCE, "the abandoned message still pins the log");
     }
 }
 
-/// A message was always under way to somebody, and so nothing was deleted.
+/// Regression test: retention deleted nothing as long as any message was in flight.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_log_keeps_its_size_while_groups_receive() {
     let cluster = Cluster::start_with(1, |config| {
@@ -460,7 +469,7 @@ async fn the_log_keeps_its_size_while_groups_receive() {
     }
 }
 
-/// Each round used to rewrite it and gained nothing.
+/// Regression test: every retention round relocated all messages without freeing any space.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_of_messages_that_wait_is_left_alone() {
     let cluster = Cluster::start_with(1, |config| {
@@ -481,13 +490,14 @@ async fn a_log_of_messages_that_wait_is_left_alone() {
         send(&cluster, delayed).await;
     }
     let before = cluster.status(0).await[0].last_log_index;
-    // Ten looks of retention.
+    // Wait for ten retention rounds.
     tokio::time::sleep(Duration::from_millis(200)).await;
     let after = cluster.status(0).await[0].last_log_index;
     assert!(after < before + 5, "{} more entries", after - before);
 }
 
-/// It deleted everything within seconds, while the same number of bytes is no bound.
+/// Regression test: a retention time of 0 deleted everything within seconds, although a retention
+/// size of 0 means unlimited.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_retention_of_zero_keeps_messages() {
     let cluster = Cluster::start_with(1, |config| {
@@ -503,12 +513,12 @@ async fn a_retention_of_zero_keeps_messages() {
     for number in 0..10 {
         send(&cluster, message("t", &format!("id-{number}"), &body)).await;
     }
-    // Ten looks of retention.
+    // Wait for ten retention rounds.
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert_eq!(offsets(&cluster, 0, "t").await, (0, 10));
 }
 
-/// A copied or restored file has any modification time.
+/// A copied or restored file can have any modification time.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_time_of_a_file_does_not_age_its_messages() {
     let mut cluster = Cluster::start_with(1, |config| {
@@ -540,7 +550,7 @@ async fn the_time_of_a_file_does_not_age_its_messages() {
     send(&cluster, message("short", "id", "x")).await;
     let started = Instant::now();
     while offsets(&cluster, 0, "short").await.0 == 0 {
-        assert!(started.elapsed() < PATIENCE, "retention does not run");
+        assert!(started.elapsed() < PATIENCE, "retention did not run");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert_eq!(offsets(&cluster, 0, "t").await, (0, 10));
@@ -583,10 +593,10 @@ async fn a_topic_may_keep_its_messages_for_a_shorter_time() {
         }
         let (_, end) = offsets(&cluster, cluster.leader().await, "short").await;
         while offsets(&cluster, 0, "short").await != (end, end) {
-            assert!(now_ms() < stored_ms + SHORT_MS + LATE_MS, "{meanwhile:?}: it is still there");
+            assert!(now_ms() < stored_ms + SHORT_MS + LATE_MS, "{meanwhile:?}: the message did not expire");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        assert!(now_ms() >= stored_ms + SHORT_MS, "{meanwhile:?}: it went early");
+        assert!(now_ms() >= stored_ms + SHORT_MS, "{meanwhile:?}: the message expired early");
         cluster.agree().await;
         for number in 0..3 {
             assert_eq!(offsets(&cluster, number, "short").await, (end, end));
@@ -594,7 +604,7 @@ async fn a_topic_may_keep_its_messages_for_a_shorter_time() {
         }
     }
 
-    // That can change later.
+    // The retention of an existing topic can be changed.
     let update = |retention_ms| wire::UpdateTopicRequest {
         name: "long".into(),
         retention_ms: Some(retention_ms),
@@ -607,7 +617,7 @@ async fn a_topic_may_keep_its_messages_for_a_shorter_time() {
     let (_, end) = offsets(&cluster, cluster.leader().await, "long").await;
     let updated_ms = now_ms();
     while offsets(&cluster, 0, "long").await != (end, end) {
-        assert!(now_ms() < updated_ms + LATE_MS, "it is still there");
+        assert!(now_ms() < updated_ms + LATE_MS, "the messages did not expire");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

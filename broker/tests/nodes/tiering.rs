@@ -1,4 +1,5 @@
-//! Old messages lie in a directory that stands for an object store, and not on the disks of the nodes.
+//! Tests of tiered storage, which moves old segments off the nodes. A directory stands in for the
+//! object store.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -25,7 +26,8 @@ use crate::damage::accept_losses;
 const MESSAGES: usize = 60;
 const BODY_BYTES: usize = 10_000;
 
-/// Moves each segment as soon as it is closed, and keeps next to nothing of what was read there.
+/// Configures a node to offload each segment as soon as it is closed, and to cache almost nothing
+/// that it reads from the object store.
 fn tiered(config: &mut Config, place: &Path) {
     config.segment_bytes = 64 << 10;
     config.retention_interval = Duration::from_millis(200);
@@ -42,7 +44,8 @@ async fn send(cluster: &Cluster, topic: &str, count: usize) {
     }
 }
 
-/// Receives until the group has had `count` messages, each for the first time.
+/// Receives and acknowledges `count` messages, and asserts that each is delivered for the first
+/// time.
 async fn receive_all(cluster: &Cluster, topic: &str, group: &str, count: usize) {
     let mut client = cluster.client(cluster.leader().await).await;
     let mut ids = BTreeSet::new();
@@ -61,7 +64,7 @@ async fn receive_all(cluster: &Cluster, topic: &str, group: &str, count: usize) 
     .await;
 }
 
-/// Reads the first message of `t` as a consumer does that keeps its offset itself.
+/// Pulls the first message of `t` by offset, and returns the response status.
 async fn pull_first(cluster: &Cluster) -> v2::Status {
     let asked = v2::PullMessageRequest {
         group: Some(resource("g")),
@@ -73,7 +76,7 @@ async fn pull_first(cluster: &Cluster) -> v2::Status {
     let mut parts = client.pull_message(request(asked, PATIENCE)).await.unwrap().into_inner();
     match parts.message().await.unwrap().unwrap().content.unwrap() {
         Content::Status(status) => status,
-        other => panic!("an answer began with {other:?}"),
+        other => panic!("the response starts with {other:?} instead of a status"),
     }
 }
 
@@ -94,7 +97,7 @@ fn has_moved_all(cluster: &Cluster, number: usize) -> bool {
 async fn wait_for(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let started = std::time::Instant::now();
     while !condition().await {
-        assert!(started.elapsed() < PATIENCE, "not in time: {what}");
+        assert!(started.elapsed() < PATIENCE, "timed out waiting until {what}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -123,17 +126,17 @@ async fn a_replaced_node_reads_old_messages_from_the_store_and_its_loss_costs_no
         statuses.iter().any(|it| it.node_id == to_node_id && it.membership == "voter")
     })
     .await;
-    wait_for("the replaced node leads", async || {
+    wait_for("the replaced node is the leader", async || {
         let leader = cluster.leader().await;
         let transfer = wire::TransferLeaderCommand { to_node_id, ..Default::default() };
-        // Refused until it has caught up.
+        // The transfer is rejected until the node has caught up.
         let _ = cluster.admin(leader).await.transfer_leader(transfer).await;
         leader == replaced
     })
     .await;
     receive_all(&cluster, "t", "g", MESSAGES).await;
 
-    // The other nodes still have the entries in memory.
+    // Restart the other nodes, which still have the entries cached in memory.
     for other in (0..3).filter(|other| *other != replaced) {
         cluster.stop_node(other).await;
         cluster.start_node(other).await;
@@ -150,13 +153,13 @@ async fn a_replaced_node_reads_old_messages_from_the_store_and_its_loss_costs_no
     assert!(got.is_empty(), "{got:?}");
     send(&cluster, "new", 10).await;
     receive_all(&cluster, "new", "g", 10).await;
-    wait_for("closed segments stay where they are", async || {
+    wait_for("a node reports that it cannot see the store", async || {
         let statuses = cluster.status(replaced).await;
         statuses.iter().any(|it| it.trouble.contains("this node does not see"))
     })
     .await;
 
-    // Nothing was written in its place.
+    // The rename succeeds only if the nodes wrote nothing to the path of the missing store.
     std::fs::rename(&lost, &place).unwrap();
     receive_all(&cluster, "t", "late", MESSAGES).await;
     receive_all(&cluster, "new", "late", 10).await;
@@ -164,7 +167,7 @@ async fn a_replaced_node_reads_old_messages_from_the_store_and_its_loss_costs_no
     let told = cluster.admin(replaced).await.message_history(first).await.unwrap().into_inner();
     let kinds: Vec<Kind> = told.events.iter().map(wire::HistoryEvent::kind).collect();
     assert_eq!(kinds[..3], [Kind::Stored, Kind::HandedOut, Kind::Acked]);
-    assert!(told.events[0].time_ms > 0, "the entry was read in the store: {told:?}");
+    assert!(told.events[0].time_ms > 0, "the entry must be read from the store: {told:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -175,7 +178,7 @@ async fn operators_learn_in_time_that_the_store_does_not_answer() {
     send(&cluster, "t", 20).await;
     wait_for("closed segments are in the store only", async || has_moved_all(&cluster, 0)).await;
     cluster.stop_node(0).await;
-    // A read of a pipe hangs for as long as somebody has it open for writing.
+    // Reading a named pipe blocks as long as a writer has it open.
     let first = objects(place.path()).pop_first().unwrap();
     std::fs::remove_file(&first).unwrap();
     assert!(std::process::Command::new("mkfifo").arg(&first).status().unwrap().success());
@@ -194,7 +197,7 @@ async fn operators_learn_in_time_that_the_store_does_not_answer() {
     let find = wire::FindMessagesRequest { topic: "t".into(), by, ..Default::default() };
     let both = async { tokio::join!(peeker.peek_messages(peek), finder.find_messages(find)) };
     let answers = tokio::time::timeout(Duration::from_secs(20), Box::pin(both)).await;
-    let (peeked, found) = answers.expect("operators wait for as long as the store hangs");
+    let (peeked, found) = answers.expect("the admin requests hang along with the store");
     for status in [peeked.unwrap_err(), found.unwrap_err()] {
         let text = status.message();
         assert!(text.contains("old messages lie in") && text.contains("takes long"), "{status:?}");
@@ -235,7 +238,7 @@ async fn nodes_that_do_not_share_a_store_keep_their_own_copies() {
     cluster.create("t", "g").await;
     send(&cluster, "t", 20).await;
     let leader = cluster.leader().await;
-    wait_for("the others miss what the leader has moved", async || {
+    wait_for("the followers cannot see the offloaded segments", async || {
         let statuses = cluster.status(leader).await;
         statuses.iter().filter(|it| it.trouble.contains("this node does not see")).count() == 2
     })
@@ -244,7 +247,8 @@ async fn nodes_that_do_not_share_a_store_keep_their_own_copies() {
     receive_all(&cluster, "t", "g", 20).await;
 }
 
-/// The last leader was deposed before the group noted it.
+/// Simulates a leader that was deposed after an upload, before the broker group recorded the
+/// object.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_leader_deletes_objects_that_the_group_does_not_use() {
     let directory = tempfile::tempdir().unwrap();
@@ -265,12 +269,13 @@ async fn a_new_leader_deletes_objects_that_the_group_does_not_use() {
 
     cluster.stop_node(0).await;
     cluster.start_node(0).await;
-    wait_for("it is deleted", async || !orphan.exists()).await;
+    wait_for("the orphan is deleted", async || !orphan.exists()).await;
     assert!(objects(&place).is_superset(&used));
     receive_all(&cluster, "t", "g", 20).await;
 }
 
-/// As in a group from a backup whose oldest objects the living group has deleted.
+/// This happens to a broker group that was restored from a backup, if the original group has since
+/// deleted the oldest objects.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_object_that_holds_up_retention_is_reported_until_its_loss_is_accepted() {
     let directory = tempfile::tempdir().unwrap();
@@ -300,7 +305,7 @@ async fn a_lost_object_that_holds_up_retention_is_reported_until_its_loss_is_acc
     })
     .await;
     assert!(accept_losses(&cluster).await > 0);
-    wait_for("retention goes on", async || {
+    wait_for("retention resumes", async || {
         let statuses = cluster.status(0).await;
         objects(&place).is_disjoint(&old) && statuses.iter().all(|it| it.trouble.is_empty())
     })
@@ -327,7 +332,7 @@ async fn retention_deletes_messages_in_the_store_but_the_newest_of_each_key() {
     send(&cluster, "t", 20).await;
     wait_for("segments are in the store", async || !objects(&place).is_empty()).await;
     let old = objects(&place);
-    wait_for("they are deleted", async || objects(&place).is_disjoint(&old)).await;
+    wait_for("the old objects are deleted", async || objects(&place).is_disjoint(&old)).await;
     let rows = cluster::receive(&mut client, "table", "g", Duration::from_secs(5)).await;
     assert_eq!(rows.len(), 1, "{rows:?}");
 }

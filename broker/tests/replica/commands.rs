@@ -1,4 +1,5 @@
-//! Commands as the leader makes them, with what a test does not care about left at its simplest.
+//! Builders for the commands that a leader proposes, with defaults for the fields that tests do not
+//! care about.
 
 use raftmq_broker::command::Command;
 use raftmq_broker::command::NewMessage;
@@ -9,7 +10,7 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2::MessageType;
 use raftmq_proto::v2::TransactionResolution;
 
-/// A topic that takes everything.
+/// Creates a topic that accepts all message types except lite messages.
 pub fn topic(name: &str, queue_count: u32) -> Command {
     let types = [
         MessageType::Normal,
@@ -26,7 +27,7 @@ pub fn topic(name: &str, queue_count: u32) -> Command {
     })
 }
 
-/// A topic of lite topics, of which one lives for 100 ms without a send.
+/// Creates a parent topic whose lite topics expire 100 ms after their last send.
 pub fn lite_parent(name: &str, lite_topics_max: u32) -> Command {
     Command::CreateTopic(wire::CreateTopic {
         name: name.to_owned(),
@@ -43,7 +44,8 @@ pub fn group(name: &str, max_attempts: u32) -> Command {
     Command::CreateGroup(wire::CreateGroup { name, max_attempts, ..Default::default() })
 }
 
-/// A user that may send to topics that begin with its name. `replaces`: the revision of the one before.
+/// Creates or replaces a user who may send to topics that start with the user's name. `replaces` is
+/// the revision of the existing record, or 0 if there is none.
 pub fn user(name: &str, replaces: u64) -> Command {
     let policy = wire::Policy {
         resource: format!("Topic:{name}*"),
@@ -64,7 +66,7 @@ pub fn fifo_group(name: &str, max_attempts: u32) -> Command {
     Command::CreateGroup(wire::CreateGroup { name, max_attempts, fifo, ..Default::default() })
 }
 
-/// A message for queue 0 whose record is its id.
+/// Returns a message for queue 0 whose record is its ID.
 pub fn message(id: &str) -> NewMessage {
     NewMessage {
         queue_id: 0,
@@ -78,12 +80,12 @@ pub fn message(id: &str) -> NewMessage {
     }
 }
 
-/// Sends to topic 1.
+/// Sends `messages` to topic 1.
 pub fn send(messages: Vec<NewMessage>) -> Command {
     Command::Send(Send { topic_id: 1, messages })
 }
 
-/// Sends this many messages, whose ids are the numbers from 0.
+/// Sends `count` messages whose IDs are consecutive numbers from 0.
 pub fn send_many(count: u64) -> Command {
     send((0..count).map(|number| message(&number.to_string())).collect())
 }
@@ -96,22 +98,24 @@ pub fn send_half(id: &str, check_ms: u64) -> Command {
     send(vec![NewMessage { release: Release::OnCommit(check_ms), ..message(id) }])
 }
 
-/// Group 1 takes these parts of topic 1.
+/// Pops the messages selected by `queues` from topic 1 for group 1.
 pub fn checkout(visible_at_ms: u64, queues: Vec<wire::QueueCheckout>) -> wire::Checkout {
     wire::Checkout { group_id: 1, topic_id: 1, queues, visible_at_ms, ..Default::default() }
 }
 
-/// New messages of queue 0: those in `taken` of everything in `from..to`.
+/// Selects new messages of queue 0: advances the cursor over `from..to` and delivers the offsets in
+/// `taken`.
 pub fn fresh(from: u64, to: u64, taken: &[u64]) -> wire::QueueCheckout {
     let taken = taken.to_vec();
     wire::QueueCheckout { from_offset: from, next_offset: to, taken, ..Default::default() }
 }
 
+/// Selects messages of queue 0 that are behind the cursor: expired deliveries or deferred messages.
 pub fn again(offsets: &[u64]) -> wire::QueueCheckout {
     wire::QueueCheckout { again: offsets.to_vec(), ..Default::default() }
 }
 
-/// Of group 1 and topic 1.
+/// Returns the receipt for a message that group 1 popped from topic 1.
 pub fn receipt(granted: &Granted) -> wire::Receipt {
     wire::Receipt {
         group_id: 1,
@@ -136,13 +140,14 @@ pub fn dead_letter(granted: &Granted, exhausted: bool) -> Command {
     Command::DeadLetter(wire::DeadLetter { receipt, exhausted })
 }
 
-/// A client has left: what was kept for it is visible from `visible_at_ms` on.
+/// Releases the messages of a client that has left. They become visible at `visible_at_ms`.
 pub fn release_client(client_id: &str, visible_at_ms: u64) -> Command {
     let client_id = client_id.to_owned();
     Command::ReleaseClient(wire::ReleaseClient { client_id, visible_at_ms })
 }
 
-/// Fires everything up to `until_ms`; a half message is checked every 100 ms, twice at the most.
+/// Fires the timers that are due by `until_ms`. A half message is checked every 100 ms, at most
+/// twice.
 pub fn fire(until_ms: u64) -> Command {
     Command::Fire(wire::Fire { until_ms, count: 1000, check_interval_ms: 100, check_max: 2 })
 }
@@ -171,7 +176,7 @@ pub fn redrive(topic_id: u32, offsets: &[u64]) -> Command {
     Command::Redrive(wire::Redrive { topic_id, messages })
 }
 
-/// Takes messages out of queue 0.
+/// Removes the messages at `offsets` from queue 0.
 pub fn discard(topic_id: u32, offsets: &[u64]) -> Command {
     let place = |offset: &u64| wire::QueueOffset { queue_id: 0, offset: *offset };
     let messages = offsets.iter().map(place).collect();
@@ -182,13 +187,13 @@ pub fn trim(before_log_index: u64) -> Command {
     Command::Trim(wire::Trim { before_log_index, ..Default::default() })
 }
 
-/// Moves the cursor of group 1 in queue 0 of topic 1.
+/// Resets the cursor of group 1 in queue 0 of topic 1.
 pub fn reset(offset: u64) -> Command {
     let queues = vec![wire::QueueOffset { queue_id: 0, offset }];
     Command::SetOffsets(wire::SetOffsets { group_id: 1, topic_id: 1, queues })
 }
 
-/// A member of group 1 says how far it is in queue 0 of topic 1.
+/// Commits a consumer offset for group 1 in queue 0 of topic 1.
 pub fn commit(offset: u64) -> Command {
     let queues = vec![wire::QueueOffset { queue_id: 0, offset }];
     Command::CommitOffsets(wire::CommitOffsets { group_id: 1, topic_id: 1, queues })

@@ -1,6 +1,7 @@
-//! A replica without Raft: entries are applied as if they had been committed.
+//! Test harness that drives the state machine without Raft: it applies entries as if they were
+//! committed.
 
-#![allow(dead_code, reason = "each test binary uses some of it")]
+#![allow(dead_code, reason = "each test binary uses only some of the helpers")]
 
 pub mod commands;
 
@@ -19,17 +20,18 @@ use raftmq_raft_store::commit_log::LogPosition;
 use raftmq_raft_store::state::Applied;
 use raftmq_raft_store::state::StateStore;
 
-/// One replica: tables in a directory and what is in memory.
+/// A replica of the state machine: a state store in a temporary directory, and the in-memory state.
 pub struct Replica {
     pub store: StateStore,
     pub state: Arc<SharedState>,
     applier: Applier,
     pub applied: Applied,
-    /// Term of the entries that are applied.
+    /// The term that `apply` assigns to new entries.
     pub term: u64,
-    /// What a log would hold: bodies of entries by log index.
+    /// Entry bodies by log index. The map stands in for the commit log.
     bodies: HashMap<u64, Bytes>,
-    /// Last: tables that close when their directory is gone try for a second.
+    /// Declared last so that it is dropped last: the state store retries for a second if it is
+    /// closed after its directory was deleted.
     _directory: tempfile::TempDir,
 }
 
@@ -51,7 +53,7 @@ impl Replica {
         }
     }
 
-    /// Forgets everything in memory, as a restart does.
+    /// Discards the in-memory state and reloads it from the state store, as a restart does.
     pub fn reload(&mut self) {
         self.state = Arc::new(SharedState::default());
         self.applier = Applier::new(self.state.clone(), Box::new(|_, _| ()));
@@ -59,12 +61,12 @@ impl Replica {
         self.applied = self.store.applied();
     }
 
-    /// Reloads the tables in the running process, as the install of a snapshot does.
+    /// Reloads the state store into the existing in-memory state, as installing a snapshot does.
     pub fn install(&mut self) {
         self.applier.load(&self.store);
     }
 
-    /// The keys of a table, without its byte.
+    /// Returns the keys of a table without the table's prefix byte.
     pub fn keys(&self, table: u8) -> Vec<Vec<u8>> {
         let mut keys = Vec::new();
         self.store.scan(&[table], &[table + 1], |key, _| {
@@ -74,12 +76,12 @@ impl Replica {
         keys
     }
 
-    /// Log index of the next entry.
+    /// Returns the log index of the next entry.
     pub fn next_index(&self) -> u64 {
         self.applied.position.map_or(0, |position| position.index + 1)
     }
 
-    /// The record of a message.
+    /// Returns the message record that `entry` points to.
     pub fn read(&self, entry: &IndexEntry) -> String {
         let start = entry.offset as usize;
         let record = &self.bodies[&entry.log_index][start..start + entry.length as usize];
@@ -92,7 +94,7 @@ impl Replica {
         self.apply_entry(position, command::encode_entry(time_ms, &encoded))
     }
 
-    /// Applies an entry as it lies in a log.
+    /// Applies an encoded entry body at `position`.
     pub fn apply_entry(&mut self, position: LogPosition, body: Bytes) -> Vec<CommandReply> {
         self.bodies.insert(position.index, body.clone());
         let batch = self.store.batch(self.applied.state_hash);

@@ -1,6 +1,6 @@
-//! How long nothing could be written, around each fault.
+//! Measures the *write gap* of each fault: the longest time without an acknowledged send.
 //!
-//! This check has no limits of its own: only limits that a drill gives can be broken.
+//! This checker has no built-in limits. It enforces only the limits that a drill sets.
 
 use std::collections::BTreeSet;
 
@@ -9,15 +9,16 @@ use super::view::{Send, View};
 use super::window::Window;
 use super::{Checker, Expectations, Finding, settling};
 
-/// Compares write gaps with the limits that a drill gives: separately for each topic, since one client may stall
-/// while another one continues. Topics of which nothing was acknowledged before the first fault are left out.
+/// Compares the write gaps with the limits of the drill. Each topic is checked separately, because
+/// one client may stall while another continues. Topics with no acknowledged send before the first
+/// fault are excluded.
 pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
     let mut judge = Judge::new(Checker::Availability);
     let first_ns = view.windows.first().map_or(0, |window| window.begin.time_ns);
     let is_early = |send: &&Send<'_>| send.operation.ok_ns().is_some_and(|ok_ns| ok_ns < first_ns);
     let topics: BTreeSet<&str> = view.sends.iter().filter(is_early).map(|it| it.topic).collect();
     if view.windows.is_empty() {
-        judge.unknown("no fault was made");
+        judge.unknown("no fault was injected");
     } else if topics.is_empty() {
         judge.unknown("no send was acknowledged before the first fault");
     }
@@ -28,7 +29,8 @@ pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
             if let Some(limit_ms) = limit_ms.filter(|limit_ms| gap_ms > *limit_ms) {
                 let title = window.title();
                 let text = format!(
-                    "{title}: no send to topic {topic} was acknowledged for {gap_ms} ms, limit {limit_ms} ms"
+                    "{title}: no send to topic {topic} was acknowledged for {gap_ms} ms, \
+                     limit {limit_ms} ms"
                 );
                 judge.violation(text, window.lines());
             }
@@ -43,7 +45,7 @@ pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
     judge.finish(format!("{} faults; longest write gap {longest_ms} ms", view.windows.len()))
 }
 
-/// The longest time between two acknowledged sends around each fault, in the order of their begins.
+/// Returns the write gap of each fault across all topics, in milliseconds and in fault order.
 pub(crate) fn write_gaps_ms(view: &View<'_>) -> Vec<u64> {
     gaps_ms(view, |_| true)
 }
@@ -52,13 +54,15 @@ fn gaps_ms(view: &View<'_>, counts: impl Fn(&Send<'_>) -> bool) -> Vec<u64> {
     let counted = view.sends.iter().filter(|send| counts(send));
     let mut ok_ns: Vec<u64> = counted.filter_map(|send| send.operation.ok_ns()).collect();
     ok_ns.sort_unstable();
-    // Between the two, clients that are processes of their own end.
+    // Prefer the `stop` mark, because external client processes shut down between `stop` and
+    // `drain`.
     let stop = view.mark("stop").or_else(|| view.mark("drain")).or(view.events.last());
     let stop_ns = stop.map_or(0, |event| event.time_ns);
     view.windows.iter().map(|window| gap_around(view, window, &ok_ns, stop_ns)).collect()
 }
 
-/// From the last acknowledged send before a fault to the next fault, or to the end of the load.
+/// Returns the longest gap in milliseconds between the last acknowledged send before a fault and
+/// the next fault or the end of the workload.
 fn gap_around(view: &View<'_>, window: &Window<'_>, ok_ns: &[u64], stop_ns: u64) -> u64 {
     let begin_ns = window.begin.time_ns;
     let end_ns = window.end.map_or(stop_ns, |end| end.time_ns).max(begin_ns);
@@ -79,7 +83,8 @@ mod tests {
     use super::*;
     use crate::history::Action;
 
-    /// A send every 10 ms for 2 s; n1 is killed, and after the pause sends continue for 4 s.
+    /// Returns a history with a send every 10 ms for 6 s. After 2 s, n1 is killed and the sends
+    /// pause for `pause_ms`.
     fn run(pause_ms: u64) -> History {
         let mut history = History::new();
         let mut number = 0;
@@ -96,7 +101,7 @@ mod tests {
         history
     }
 
-    /// The violations with this limit.
+    /// Returns the violation texts for this write gap limit.
     fn judged(history: &History, write_gap_max_ms: u64) -> Vec<String> {
         let write_gap_max_ms = Some(write_gap_max_ms);
         let expect = Expectations { write_gap_max_ms, ..Expectations::default() };
@@ -111,7 +116,7 @@ mod tests {
         let text =
             "kill of n1: no send to topic t was acknowledged for 1510 ms, limit 1509 ms".to_owned();
         assert_eq!(judged(&history, 1509), [text]);
-        // It lasts until the end of the load.
+        // A gap that never closes lasts until the end of the workload.
         assert_eq!(write_gaps_ms(&View::new(&run(10_000).events)), [4010]);
     }
 
@@ -129,7 +134,7 @@ mod tests {
     fn a_topic_that_stands_still_is_not_hidden_by_another() {
         let mut history = run(50);
         assert_eq!(judged(&history, 1000), [""; 0]);
-        // Somebody else's sends stop two seconds before the fault ends.
+        // The sends to a second topic stop two seconds before the fault ends.
         for event in &mut history.events {
             if let Action::Send { topic, value, .. } = &mut event.action
                 && value.ends_with('7')

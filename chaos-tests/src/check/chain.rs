@@ -1,33 +1,35 @@
-//! What each consumer group did with each message.
+//! Groups the deliveries, acknowledgements and other consumer operations by consumer group and
+//! message.
 
 use std::collections::{BTreeMap, HashMap};
 
 use super::operation::{Operation, Outcome};
 use crate::history::Action;
 
-/// Group, topic and value.
+/// The consumer group, topic and message value.
 pub(super) type Key<'a> = (&'a str, &'a str, &'a str);
 
-/// What happened to one message in one group. What certainly had no effect is left out.
+/// The operations of one consumer group on one message. Operations that definitely failed are
+/// omitted.
 #[derive(Default)]
 pub(super) struct Chain<'a> {
-    /// Deliveries, by attempt.
+    /// The deliveries, sorted by attempt.
     pub handed: Vec<Handed<'a>>,
     pub acks: Vec<Ack<'a>>,
-    /// In the order of their begins.
+    /// The changes of the invisible time, in invocation order.
     pub changes: Vec<Change<'a>>,
-    /// Consumers that wanted it to be a dead letter.
+    /// The consumers' requests to dead-letter the message.
     pub given_up: Vec<Operation<'a>>,
 }
 
-/// One delivery.
+/// One delivery, with the timing of the receive that returned it.
 #[derive(Clone, Copy)]
 pub(super) struct Handed<'a> {
     pub attempt: u32,
     pub attempt_id: Option<&'a str>,
     pub invoke_ns: u64,
     pub end_ns: u64,
-    /// 0: not known.
+    /// The invisible time in milliseconds, or 0 if unknown.
     pub invisible_ms: u64,
     pub line: u64,
 }
@@ -37,7 +39,7 @@ pub(super) struct Ack<'a> {
     pub operation: Operation<'a>,
 }
 
-/// Of how long a delivery is invisible.
+/// A request to change the invisible time of a delivery.
 pub(super) struct Change<'a> {
     pub attempt: u32,
     pub invisible_ms: u64,

@@ -1,11 +1,15 @@
-//! A message that a group does not acknowledge is delivered as often as the group allows, and is then
-//! one dead letter.
+//! Checks that an unacknowledged message is delivered as many times as its group allows before it
+//! is dead-lettered.
 //!
-//! How often is in the `group` lines. A consumer may also give up on a message itself (`dead_letter`). An
-//! answer to a `receive` that never arrived may have counted as a delivery that nobody saw; so may one that
-//! was lost between brokers, where the one that was asked asked the next leader, and answered.
+//! The attempt limits come from the `group` events. A consumer may also dead-letter a message early
+//! with a `dead_letter` operation.
 //!
-//! Not here: whether what was never acknowledged is a dead letter (`lost`), and lies in one place (`duplicate`).
+//! An attempt can be used up without appearing in the history. This happens if the response to a
+//! `receive` is lost on its way to the client, or between brokers, in which case the forwarding
+//! broker retries with the next leader and the receive still succeeds.
+//!
+//! The `lost` checker verifies that unacknowledged messages are dead-lettered, and the `duplicate`
+//! checker that each dead letter is stored once.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -16,7 +20,8 @@ use super::view::View;
 use super::window::{SETTLING_NS, is_calm};
 use super::{Checker, Finding};
 
-/// No delivery goes beyond the attempts of its group; a dead letter had all of them, and was not acknowledged in time.
+/// Checks that no delivery exceeds the attempt limit of its group, and that each dead letter used
+/// all attempts and was not acknowledged within its invisible time.
 pub fn check(view: &View<'_>) -> Finding {
     let mut judge = Judge::new(Checker::DeadLetters);
     let groups: BTreeMap<&str, u32> = view.groups().map(|(name, max, _)| (name, max)).collect();
@@ -29,10 +34,10 @@ pub fn check(view: &View<'_>) -> Finding {
         group.judge_letters(&mut judge);
     }
     if letters == 0 {
-        judge.unknown("there is no dead letter");
+        judge.unknown("no message was dead-lettered");
     }
     if view.drained().is_none() {
-        judge.unknown("there is no complete final reading");
+        judge.unknown("the final read is incomplete");
     }
     judge.finish(format!(
         "{letters} dead letters of {messages} messages that were delivered in {} groups",
@@ -40,20 +45,21 @@ pub fn check(view: &View<'_>) -> Finding {
     ))
 }
 
-/// From a delivery to the next one of a message, at the latest: longer than any invisible time here.
+/// The maximum time between consecutive deliveries of a message. It exceeds the invisible times in
+/// these workloads.
 const NEXT_NS_MAX: u64 = 25_000_000_000;
 
-/// What one group did with each message.
+/// The deliveries and dead letters of one consumer group.
 struct Group<'v> {
     name: &'v str,
     max_attempts: u32,
-    /// By topic and value.
+    /// The operations on each message, keyed by topic and value.
     chains: BTreeMap<(&'v str, &'v str), &'v Chain<'v>>,
-    /// The line that shows each dead letter, by value.
+    /// The index of the first `stored` event of each dead letter, keyed by value.
     letters: BTreeMap<&'v str, u64>,
-    /// Where each value was sent to.
+    /// The topic to which each value was sent.
     topics: HashMap<&'v str, &'v str>,
-    /// From when to when receives took that may have counted for messages nobody saw.
+    /// The intervals of receives that may have used up attempts without returning the messages.
     lost_ns: Vec<(u64, u64)>,
 }
 
@@ -86,7 +92,7 @@ impl<'v> Group<'v> {
             if let Some(beyond) = chain.handed.iter().find(|handed| handed.attempt > max) {
                 let attempt = beyond.attempt;
                 let text = format!(
-                    "{value} of topic {topic} in group {name}: attempt {attempt}, at most {max} are allowed"
+                    "{value} of topic {topic} in group {name}: attempt {attempt}, limit {max}"
                 );
                 judge.violation(text, [beyond.line]);
             }
@@ -101,7 +107,8 @@ impl<'v> Group<'v> {
         }
     }
 
-    /// It had all its attempts, and was not acknowledged in time.
+    /// Checks that a dead letter was not acknowledged in time, and that it either used all attempts
+    /// or was dead-lettered on request.
     fn judge_cause(&self, who: &str, key: &(&str, &str), line: u64, judge: &mut Judge) {
         let chain = self.chains.get(key);
         for ack in chain.into_iter().flat_map(|chain| &chain.acks) {
@@ -124,7 +131,7 @@ impl<'v> Group<'v> {
             self.lost_ns.iter().any(|(from, until)| *from < next_ns && *until > last_begin_ns);
         if seen < self.max_attempts && !may_have_seen_less {
             let max = self.max_attempts;
-            let text = format!("{who}, was delivered {seen} times, {max} are allowed");
+            let text = format!("{who}, was delivered only {seen} of {max} times");
             let lines = handed.iter().map(|handed| handed.line);
             judge.violation(text, lines.chain([line]));
         }
@@ -132,12 +139,12 @@ impl<'v> Group<'v> {
 }
 
 impl<'a> Chain<'a> {
-    /// The delivery of this attempt, if it was certainly with its consumer at that time.
+    /// Returns the delivery with this attempt number if it was definitely in flight at `time_ns`.
     fn held_at(&self, attempt: u32, time_ns: u64) -> Option<&Handed<'a>> {
         let handed = self.handed.iter().find(|handed| handed.attempt == attempt)?;
         let invisible_ns = handed.invisible_ms.saturating_mul(1_000_000);
         let changes = self.changes.iter().filter(|change| change.attempt == attempt);
-        // It may have been shortened to any time from the begin of a change on.
+        // A change may have shortened the invisible time at any point after its invocation.
         let is_changed = changes.map(|change| change.operation.invoke_ns()).any(|ns| ns <= time_ns);
         (!is_changed && time_ns < handed.invoke_ns.saturating_add(invisible_ns)).then_some(handed)
     }
@@ -148,7 +155,8 @@ mod tests {
     use super::super::fixture::History;
     use super::Checker::DeadLetters;
 
-    /// A message that had this many deliveries to a group that allows two, and became a dead letter.
+    /// Returns a history in which a message is dead-lettered after `attempts` deliveries to a group
+    /// that allows two.
     fn dead(attempts: u32) -> History {
         let mut history = History::new();
         history.group("g", 2, false).sent_at("a", 0);
@@ -161,21 +169,22 @@ mod tests {
 
     #[test]
     fn no_delivery_goes_beyond_the_attempts() {
-        let text = "a of topic t in group g: attempt 3, at most 2 are allowed";
+        let text = "a of topic t in group g: attempt 3, limit 2";
         assert_eq!(dead(3).texts(DeadLetters), [text]);
     }
 
     #[test]
     fn a_dead_letter_had_all_its_attempts() {
-        let text = "a, a dead letter of group g, was delivered 1 times, 2 are allowed";
+        let text = "a, a dead letter of group g, was delivered only 1 of 2 times";
         assert_eq!(dead(1).texts(DeadLetters), [text]);
         let mut history = History::new();
         history.group("g", 2, false).sent_at("a", 0).received("g", &[("a", 1)], 10);
-        // Somebody may have got it and never heard of it.
+        // A receive that never completed may have used up the second attempt.
         history.at(1_000).receive_begins(8, "g").mark("drained");
         history.stored_in("%DLQ%g", "n1", 0, 0, "a").mark("end");
         assert_eq!(history.texts(DeadLetters), [""; 0]);
-        // Or the answer was lost between brokers, where a leader died; not one of long before.
+        // The response may also be lost between brokers when a leader dies, but only a fault close
+        // to the last delivery is an excuse.
         for (at_ms, is_excused) in [(5_000, true), (60_000, false)] {
             let mut history = dead(1);
             let end = history.events.split_off(history.events.len() - 3);
@@ -184,7 +193,7 @@ mod tests {
             history.events.extend(end);
             assert_eq!(history.texts(DeadLetters).is_empty(), is_excused, "{at_ms}");
         }
-        // Or its consumer gave it up.
+        // A consumer may dead-letter the message early.
         let mut history = History::new();
         history.group("g", 2, false).sent_at("a", 0).received("g", &[("a", 1)], 10);
         history.gave_up("g", "a", 1).mark("drained");
@@ -206,7 +215,7 @@ mod tests {
         };
         let text = "a, a dead letter of group g, was acknowledged at 45001 ms";
         assert_eq!(acked_at(45_000), [text]);
-        // Its time was over.
+        // The invisible time had already expired.
         assert_eq!(acked_at(55_000), [""; 0]);
     }
 }

@@ -1,12 +1,14 @@
-//! Delayed messages come when they are due: never early, seldom late, and not at all once they were
-//! recalled.
+//! Checks that delayed messages are delivered on time: never early, rarely late, and never after a
+//! recall.
 //!
-//! A delivery was decided before the end of its `receive`, so it was early only if even that end lies
-//! before the due time; by how much the clocks may differ is [`Expectations::clock_slack_ms`]. How late
-//! the first delivery of each came is measured always, and judged while nothing is broken. A message
-//! whose send took longer than its delay is late from its acknowledgement on.
+//! The broker decides on a delivery before the `receive` completes, so a delivery is early only if
+//! the completion precedes the due time by more than [`Expectations::clock_slack_ms`].
 //!
-//! Not here: whether everything that is due comes at all (`lost`).
+//! The lateness of each first delivery is always measured, but its limit applies only in benchmarks
+//! and while no fault is active. If a send took longer than its delay, lateness is measured from
+//! its acknowledgement.
+//!
+//! The `lost` checker verifies that every due message is delivered at all.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -18,9 +20,9 @@ use super::view::{Message, Send, View};
 use super::window::{SETTLING_NS, is_calm};
 use super::{Checker, Expectations, Finding};
 
-/// No delivery before its message is due; none of a message whose recall was acknowledged; no recall
-/// acknowledged of one that was delivered before; and late by at most [`Expectations::late_max_ms`] where
-/// nothing is broken.
+/// Checks that no message is delivered before it is due, that no message is both delivered and
+/// successfully recalled, and that lateness is at most [`Expectations::late_max_ms`] while no fault
+/// is active.
 pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
     let mut judge = Judge::new(Checker::Delays);
     let delayed = delayed(view);
@@ -41,20 +43,20 @@ pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
         judge.unknown("no delayed message was delivered");
     }
     judge.finish(format!(
-        "{} delayed messages, {delivered} delivered, {recalled} recalled; at most {late_ms} ms late, \
-         faults included",
+        "{} delayed messages, {delivered} delivered, {recalled} recalled; \
+         at most {late_ms} ms late, faults included",
         delayed.len()
     ))
 }
 
-/// Topic and value.
+/// The topic and value of a message.
 type Key<'a> = (&'a str, &'a str);
 
-/// One delayed message.
+/// A delayed message with its send and its recalls.
 struct Delayed<'v> {
     value: &'v str,
     due_ns: u64,
-    /// When it was first acknowledged.
+    /// The time at which the send was first acknowledged.
     ok_ns: Option<u64>,
     send: &'v Send<'v>,
     recalls: &'v [Operation<'v>],
@@ -69,11 +71,11 @@ fn delayed<'v>(view: &'v View<'v>) -> BTreeMap<Key<'v>, Delayed<'v>> {
     all.collect()
 }
 
-/// What became of the messages.
+/// The deliveries and stored copies of all messages.
 struct Seen<'a> {
-    /// In the order of the ends.
+    /// The deliveries of each message, in completion order.
     delivered: HashMap<Key<'a>, Vec<Handed<'a>>>,
-    /// A line that shows it in a replica.
+    /// The index of a `stored` event of each message.
     stored: HashMap<Key<'a>, u64>,
 }
 
@@ -122,7 +124,8 @@ impl Delayed<'_> {
         judge.violation(format!("{} {text}", self.value), recall.lines().chain(line));
     }
 
-    /// How late it was, if it came for the first time.
+    /// Reports a late delivery. Returns the lateness in milliseconds, or `None` if the delivery is
+    /// not attempt 1 or the send was never acknowledged.
     fn judge_late(
         &self,
         view: &View<'_>,
@@ -135,16 +138,16 @@ impl Delayed<'_> {
         }
         let wanted_ns = self.due_ns.max(self.ok_ns?);
         let late_ms = ms(first.end_ns.saturating_sub(wanted_ns));
-        // Nobody asked for it before that.
+        // The lateness is not the broker's fault if the receive was invoked after the due time.
         let asked_late = first.invoke_ns > wanted_ns;
-        // It should have come by then.
+        // The deadline for the delivery.
         let latest_ns = wanted_ns.saturating_add(expect.late_max_ms.saturating_mul(1_000_000));
         let between = (wanted_ns.min(first.end_ns), first.end_ns.min(latest_ns));
         let judged = !asked_late && is_calm(&view.windows, between, SETTLING_NS);
         if expect.benchmark && judged && late_ms > expect.late_max_ms {
             let max_ms = expect.late_max_ms;
             let text = format!(
-                "{} came {late_ms} ms after it was due, at most {max_ms} ms are allowed",
+                "{} came {late_ms} ms after it was due, limit {max_ms} ms",
                 self.value
             );
             judge.violation(text, self.send.operation.lines().chain([first.line]));
@@ -181,10 +184,10 @@ mod tests {
             history.at(9_000).receive_ends(3, "g", &[("a", 1)], 10);
             history.judged(Delays)
         };
-        let text = "a came 8000 ms after it was due, at most 3000 ms are allowed";
+        let text = "a came 8000 ms after it was due, limit 3000 ms";
         assert_eq!(late(false).violations[0].text, text);
         assert_eq!(late(true).verdict, Verdict::Pass);
-        // Nobody asked before.
+        // No receive was pending when the message became due.
         let mut history = History::new();
         history.sent_later("a", 1_000).at(9_000).received("g", &[("a", 1)], 10);
         assert_eq!(history.texts(Delays), [""; 0]);

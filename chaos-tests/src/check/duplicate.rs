@@ -1,16 +1,17 @@
-//! Nothing is stored twice, and nothing is delivered again without cause.
+//! Checks that no message is stored twice or redelivered without cause.
 //!
-//! A receive that repeats another one, with its attempt id, may bring the same deliveries again.
+//! A retried send has the same message ID, so the broker must store the message once. A dead letter
+//! is a copy in another topic and is counted separately. A retried receive with the same attempt ID
+//! may return the same deliveries again.
 //!
-//! A message is stored once, since a repeated send has the same message id. A dead letter is the same
-//! message in another topic and counts separately.
+//! The broker decides on a delivery at some point between the invocation and the completion of the
+//! `receive`, so the checker reports only definite violations:
 //!
-//! A delivery was decided at some moment between the begin and the end of its `receive`. So it came
-//! too early only if even its end lies before the earliest end of the time for which the delivery
-//! before it was invisible; that may have been changed meanwhile, to be counted from the begin of the
-//! change at the earliest, and nobody knows whether a change without an answer took effect. And it came
-//! after an acknowledgement only if it began after that one's end, or if its attempt is above every attempt
-//! that anybody acknowledged.
+//! - A redelivery is too early if its receive completed before the earliest possible end of the
+//!   previous invisible time. A change of that time counts from the change's invocation at the
+//!   earliest, and a change with an unknown outcome may or may not have taken effect.
+//! - A delivery follows an acknowledgement if its receive was invoked after the acknowledgement
+//!   completed, or if its attempt is higher than every acknowledged attempt.
 
 use std::collections::{HashMap, HashSet};
 
@@ -20,16 +21,16 @@ use super::operation::Outcome;
 use super::view::{MessagePosition, View, dead_letters_of};
 use super::{Checker, Expectations, Finding};
 
-/// No value and no message id at two places; no delivery of a message that is still invisible or
-/// was acknowledged; attempts grow.
+/// Checks that no value or message ID is stored at two positions, that no invisible or acknowledged
+/// message is delivered, and that attempt numbers increase.
 ///
-/// A `receive` with `invisible_ms` 0 says nothing about how long its messages are invisible.
+/// The invisible time of a `receive` with an `invisible_ms` of 0 is unknown and is not checked.
 pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
     let mut judge = Judge::new(Checker::Duplicate);
     let stored = stored_twice(view, &mut judge);
     let (mut delivered, mut again) = (0, 0);
     for (key, chain) in &view.chains {
-        // A deleted group or topic starts from nothing when it is created again.
+        // A deleted group or topic loses its consumption state when it is re-created.
         if view.is_group_deleted(key.0) || view.is_topic_deleted(key.1) {
             continue;
         }
@@ -40,20 +41,22 @@ pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
     if stored == 0 && delivered == 0 {
         judge.unknown("nothing was stored or received");
     }
-    judge.finish(format!("{stored} stored values, {delivered} deliveries, {again} of them again"))
+    judge.finish(format!("{stored} stored values, {delivered} deliveries, {again} redeliveries"))
 }
 
-/// Places where each value or message id was seen, with a line that shows it. Dead letters apart: they are in two topics by
-/// right.
+/// The positions at which each value or message ID was observed, each with an event index. The
+/// first part of the key is the dead-letter group or `""`, because a dead letter is legitimately in
+/// two topics.
 type Places<'a> = HashMap<(&'a str, &'a str), Vec<(MessagePosition<'a>, u64)>>;
 
-/// Judges places; returns how many values have one.
+/// Reports values and message IDs that are stored at several positions. Returns the number of
+/// values with a known position.
 fn stored_twice(view: &View<'_>, judge: &mut Judge) -> usize {
     let (mut values, mut ids) = (Places::new(), Places::new());
     for seen in view.sightings() {
         let kind = dead_letters_of(seen.place.topic).unwrap_or_default();
         for (all, what) in [(&mut values, seen.value), (&mut ids, seen.message_id)] {
-            // Some clients do not tell ids.
+            // Some clients do not expose message IDs.
             if what.is_empty() {
                 continue;
             }
@@ -71,13 +74,13 @@ fn stored_twice(view: &View<'_>, judge: &mut Judge) -> usize {
     }
     for (id, names, lines) in twice(ids) {
         if !told.contains(&names) {
-            judge.violation(format!("message id {id} is stored at {names}"), lines);
+            judge.violation(format!("message ID {id} is stored at {names}"), lines);
         }
     }
     count
 }
 
-/// What has more than one place.
+/// Returns each key that has several positions, with the formatted positions and the event indexes.
 fn twice<'a>(all: Places<'a>) -> impl Iterator<Item = (&'a str, String, Vec<u64>)> {
     let twice = all.into_iter().filter(|(_, places)| places.len() > 1);
     twice.map(|((_, what), places)| {
@@ -108,18 +111,19 @@ impl<'a> Chain<'a> {
         }
         for (handed, ack) in self.old_receipts() {
             let (attempt, acked) = (handed.attempt, ack.attempt);
-            let text =
-                format!("{who}: the receipt of attempt {acked} counted for attempt {attempt}");
+            let text = format!(
+                "{who}: the receipt handle of attempt {acked} was accepted for attempt {attempt}"
+            );
             judge.violation(text, ack.operation.lines().chain([handed.line]));
         }
         for (handed, ack) in self.after_acks() {
             let (attempt, acked) = (handed.attempt, ack.attempt);
-            let text = format!("{who}: attempt {attempt} although attempt {acked} is acknowledged");
+            let text = format!("{who}: attempt {attempt} came after the ack of attempt {acked}");
             judge.violation(text, ack.operation.lines().chain([handed.line]));
         }
     }
 
-    /// What is wrong with a delivery, given the one of the attempt before it.
+    /// Describes the violation, if any, between a delivery and the preceding delivery `before`.
     fn wrong_after(
         &self,
         before: &Handed<'_>,
@@ -133,18 +137,22 @@ impl<'a> Chain<'a> {
             return None;
         }
         if before.attempt == attempt {
-            return Some(format!("two deliveries are attempt {attempt}"));
+            return Some(format!("attempt {attempt} was delivered twice"));
         }
         let (visible_ns, invisible_ms) = self.visible_again(before)?;
         let early_ns = visible_ns.saturating_sub(handed.end_ns).saturating_sub(slack_ns);
         (early_ns > 0).then(|| {
             let (early_ms, before) = (ms(visible_ns - handed.end_ns), before.attempt);
-            format!("attempt {attempt} came {early_ms} ms before the {invisible_ms} ms of attempt {before} were over")
+            format!(
+                "attempt {attempt} came {early_ms} ms before the {invisible_ms} ms invisible time \
+                 of attempt {before} expired"
+            )
         })
     }
 
-    /// When a delivery's message was visible again at the earliest, and the time it then had been
-    /// invisible for, in milliseconds. None: nobody knows.
+    /// Returns the earliest time at which a delivered message became visible again, and the
+    /// invisible time in milliseconds that applied. Returns `None` if the invisible time is
+    /// unknown.
     fn visible_again(&self, handed: &Handed<'_>) -> Option<(u64, u64)> {
         let until = |begin_ns: u64, invisible_ms: u64| {
             (begin_ns.saturating_add(invisible_ms.saturating_mul(1_000_000)), invisible_ms)
@@ -161,9 +169,9 @@ impl<'a> Chain<'a> {
         visible
     }
 
-    /// Acknowledgements that were accepted although a later delivery was out, each with that delivery.
-    /// Not where somebody else may have acknowledged by then: whose message is consumed may say so
-    /// again.
+    /// Returns the acknowledgements that succeeded although a later delivery was in flight, each
+    /// with that delivery. An acknowledgement is exempt if a later attempt may already have been
+    /// acknowledged, because acknowledging a consumed message is idempotent.
     fn old_receipts(&self) -> Vec<(&Handed<'a>, &Ack<'a>)> {
         let out_by_then = |ack: &Ack<'_>| {
             let by = ack.operation.invoke_ns();
@@ -181,7 +189,8 @@ impl<'a> Chain<'a> {
         accepted.collect()
     }
 
-    /// Deliveries of what was consumed, each with the acknowledgement that ended it.
+    /// Returns the deliveries of an already consumed message, each with the first successful
+    /// acknowledgement.
     fn after_acks(&self) -> Vec<(&Handed<'a>, &Ack<'a>)> {
         let ok = |ack: &&Ack<'_>| ack.operation.ok_ns().is_some();
         let Some(first) = self.acks.iter().filter(ok).min_by_key(|ack| ack.operation.ok_ns())
@@ -209,9 +218,10 @@ mod tests {
         history.received("g", &[("a", 1)], 1).at(5000).received("g", &[("a", 2)], 60_000);
         history.at(6000).acked("g", "a", 1).acked("g", "a", 2);
         let texts = history.texts(Duplicate);
-        let text = "a of topic t in group g: the receipt of attempt 1 counted for attempt 2";
+        let text =
+            "a of topic t in group g: the receipt handle of attempt 1 was accepted for attempt 2";
         assert_eq!(texts, [text]);
-        // Consumed by then: it may be told so.
+        // The message is already consumed, so the stale acknowledgement may succeed.
         let mut history = History::new();
         history.received("g", &[("a", 1)], 1).at(5000).received("g", &[("a", 2)], 60_000);
         history.acked("g", "a", 2).at(6000).acked("g", "a", 1);
@@ -239,14 +249,14 @@ mod tests {
             history.texts(Duplicate)
         };
         let early =
-            ["a of topic t in group g: attempt 2 came 51 ms before the 300 ms of attempt 1 \
-                      were over"];
+            ["a of topic t in group g: attempt 2 came 51 ms before the 300 ms invisible time of \
+              attempt 1 expired"];
         assert_eq!(again(&[]), [""; 0]);
         assert_eq!(again(&[(300, Phase::Ok)]), early);
         assert_eq!(again(&[(300, Phase::Fail)]), [""; 0]);
-        // It may have taken no effect.
+        // A change with an unknown outcome may have had no effect.
         assert_eq!(again(&[(300, Phase::Unknown)]), [""; 0]);
-        // The last one counts.
+        // The last change wins.
         assert_eq!(again(&[(300, Phase::Ok), (10, Phase::Ok)]), [""; 0]);
         assert_eq!(again(&[(300, Phase::Ok), (10, Phase::Unknown)]), [""; 0]);
     }
@@ -269,7 +279,7 @@ mod tests {
             }
         }
         let places = "topic t queue 0 offset 0 and topic t queue 0 offset 1";
-        assert_eq!(history.texts(Duplicate), [format!("message id same is stored at {places}")]);
+        assert_eq!(history.texts(Duplicate), [format!("message ID same is stored at {places}")]);
     }
 
     #[test]
@@ -285,7 +295,7 @@ mod tests {
     fn a_delivery_before_the_invisible_time_is_over_has_no_cause() {
         let mut history = History::new();
         history.at(100).received("g", &[("a", 1)], 1000).at(1090).received("g", &[("a", 2)], 1000);
-        let early = "attempt 2 came 9 ms before the 1000 ms of attempt 1 were over";
+        let early = "attempt 2 came 9 ms before the 1000 ms invisible time of attempt 1 expired";
         assert_eq!(history.texts(Duplicate), [format!("a of topic t in group g: {early}")]);
         let tolerant = Expectations { clock_slack_ms: 10, ..Expectations::default() };
         assert_eq!(check(&View::new(&history.events), &tolerant).verdict, Verdict::Pass);
@@ -296,7 +306,7 @@ mod tests {
         let mut history = History::new();
         history.at(100).received("g", &[("a", 1)], 1000);
         history.receive_begins(3, "g").at(1100).receive_ends(3, "g", &[("a", 2)], 1000);
-        // Another group has its own deliveries, and 0 says nothing.
+        // Groups are independent, and an invisible time of 0 means unknown.
         history.received("h", &[("a", 1)], 0).received("h", &[("a", 2)], 0);
         assert_eq!(history.texts(Duplicate), [""; 0]);
     }
@@ -306,7 +316,7 @@ mod tests {
         let mut history = History::new();
         history.received("g", &[("a", 1)], 1).acked("g", "a", 1);
         history.at(100).received("g", &[("a", 2)], 1).acked("g", "a", 2);
-        let text = "a of topic t in group g: attempt 2 although attempt 1 is acknowledged";
+        let text = "a of topic t in group g: attempt 2 came after the ack of attempt 1";
         assert_eq!(history.texts(Duplicate), [text]);
     }
 
@@ -316,7 +326,7 @@ mod tests {
         history.received("g", &[("a", 1)], 1).receive_begins(5, "g").acked("g", "a", 1);
         history.at(100).receive_ends(5, "g", &[("a", 2)], 1);
         assert_eq!(history.texts(Duplicate).len(), 1);
-        // Its own acknowledgement may have ended it, and the first found that done already.
+        // The ack of attempt 2 may have consumed the message, making the ack of attempt 1 a no-op.
         history.ack_begins(6, "g", "a", 2);
         assert_eq!(history.texts(Duplicate), [""; 0]);
     }
@@ -343,9 +353,9 @@ mod tests {
         history.received("g", &[("a", 1)], 1).at(100).received("g", &[("a", 1)], 1);
         assert_eq!(
             history.texts(Duplicate),
-            ["a of topic t in group g: two deliveries are attempt 1"]
+            ["a of topic t in group g: attempt 1 was delivered twice"]
         );
-        // Attempt 2 overlaps both; the others are in the wrong order nevertheless.
+        // Attempt 2 overlaps both other receives, but attempts 1 and 3 are still out of order.
         let mut history = History::new();
         history.receive_begins(5, "g").received("g", &[("a", 3)], 0);
         history.received("g", &[("a", 1)], 0).receive_ends(5, "g", &[("a", 2)], 0);
@@ -373,7 +383,7 @@ mod tests {
         assert_eq!(repeated(["one", "one"]), [""; 0]);
         assert_eq!(
             repeated(["one", "other"]),
-            ["a of topic t in group g: two deliveries are attempt 1"]
+            ["a of topic t in group g: attempt 1 was delivered twice"]
         );
     }
 }

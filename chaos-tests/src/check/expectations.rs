@@ -1,4 +1,4 @@
-//! What a drill demands of its history.
+//! The list of checkers, and the expectations that a drill has of its history.
 
 use std::collections::BTreeSet;
 
@@ -6,45 +6,45 @@ use super::View;
 use super::view::dead_letters_of;
 use crate::history::{Action, Kind};
 
-/// The checkers, in the order in which they report.
+/// The checkers, in the order in which they are reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Checker {
-    /// What was acknowledged is stored everywhere and consumed by all.
+    /// Every acknowledged message is stored on every replica and consumed by every group.
     Lost,
-    /// What is there was sent.
+    /// Every stored or delivered message was sent.
     Phantom,
-    /// Nothing is there twice, or delivered again without cause.
+    /// No message is stored twice or redelivered without cause.
     Duplicate,
-    /// Queues keep the order of time.
+    /// The offsets in each queue follow the real-time order of the sends.
     Order,
-    /// A place in a queue has one value forever.
+    /// A queue offset always holds the same message.
     OneValue,
-    /// A message group keeps its order, and blocks no other group.
+    /// Each message group is delivered in order, and does not block other message groups.
     FifoOrder,
-    /// Lite topics come to those who subscribe to them.
+    /// Messages of a lite topic are delivered only to its subscribers.
     Lite,
-    /// Delayed messages come when they are due.
+    /// Delayed messages are delivered when they are due.
     Delays,
-    /// Each transaction ends once.
+    /// Each transaction is either committed or rolled back, never both.
     Transactions,
-    /// Who keeps its own place sees everything once.
+    /// Pull consumers read every message without gaps, and their committed offsets persist.
     Pull,
-    /// What a group gives up on is kept.
+    /// A message is dead-lettered only when its delivery attempts are exhausted or on request.
     DeadLetters,
-    /// Topics and consumer groups behave as if there were one copy.
+    /// Admin operations on topics and consumer groups are linearizable.
     Linearizable,
-    /// One leader in each term.
+    /// Each term has at most one leader.
     Leaders,
-    /// Replicas have the same state at the same index.
+    /// Replicas have the same state at the same applied index.
     Replicas,
-    /// How long writes were not possible.
+    /// Write unavailability stays within the limits of the drill.
     Availability,
-    /// Enough happened.
+    /// The faults and the workload were sufficient for the run to be conclusive.
     Vacuity,
 }
 
 impl Checker {
-    /// Every one.
+    /// All checkers, in reporting order.
     pub const ALL: [Self; 16] = [
         Self::Lost,
         Self::Phantom,
@@ -64,7 +64,7 @@ impl Checker {
         Self::Vacuity,
     ];
 
-    /// Its name in findings.
+    /// Returns the name used in findings.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Lost => "lost",
@@ -86,7 +86,7 @@ impl Checker {
         }
     }
 
-    /// Whether the history holds anything that it looks at.
+    /// Returns whether the history contains any events relevant to this checker.
     pub(super) fn has_material(self, view: &View<'_>) -> bool {
         let sent = |is: fn(&Kind) -> bool| view.sends.iter().any(|send| is(send.kind));
         match self {
@@ -111,21 +111,23 @@ impl Checker {
     }
 }
 
-/// What a drill demands. The default suits a drill that sends, reads every replica at the end and
-/// makes at least one fault.
+/// The expectations of a drill. The default suits a drill that sends messages, injects at least one
+/// fault, and reads every replica at the end.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Expectations {
-    /// Checkers that must have something to look at; without it they are unknown.
+    /// The checkers that always run. Their verdict is unknown if the history has no relevant
+    /// events.
     pub required: BTreeSet<Checker>,
-    /// Checkers that do not apply: for example `lost` where `flush = async` meets a power cut.
+    /// The checkers that never run, such as `lost` when `flush = async` is combined with power
+    /// loss.
     pub skipped: BTreeSet<Checker>,
-    /// Nodes that hold replicas at the end. Empty: all that the history saw.
+    /// The nodes that hold replicas at the end. If empty, all nodes observed in the history count.
     pub replicas: BTreeSet<String>,
-    /// Faults that the history must have.
+    /// The minimum number of faults in the history.
     pub faults_min: usize,
-    /// Acknowledged sends that each fault must have met while it lasted.
+    /// The minimum number of acknowledged sends that must overlap each fault.
     pub ok_sends_per_fault_min: u64,
-    /// Whether a send of an official client may fail, with all attempts that the client makes.
+    /// Whether a send by an official client may fail after all of the client's retries.
     pub sends_may_fail: bool,
     /// Whether a benchmark requires every send to succeed, even if `sends_may_fail` is set.
     pub benchmark_requires_all_sends: bool,
@@ -134,13 +136,15 @@ pub struct Expectations {
     pub failover_max_ms: Option<u64>,
     /// Whether the latency limits apply: `write_gap_max_ms`, `settling_max_ms` and `late_max_ms`.
     pub benchmark: bool,
-    /// Longest allowed time without an acknowledged send around a fault.
+    /// The maximum time without an acknowledged send around a fault, in milliseconds.
     pub write_gap_max_ms: Option<u64>,
-    /// Longest allowed time from a fault's end until sends are answered as quickly as before it.
+    /// The maximum time after a fault ends until the send latency is back to its baseline, in
+    /// milliseconds.
     pub settling_max_ms: Option<u64>,
-    /// By how much nodes' clocks may disagree or run fast when they judge invisible times.
+    /// The tolerance for clock skew and drift on the nodes, in milliseconds. It applies to
+    /// invisible times, due times and transaction checks.
     pub clock_slack_ms: u64,
-    /// How late a delayed message may come while nothing is broken.
+    /// The maximum lateness of a delayed message while no fault is active, in milliseconds.
     pub late_max_ms: u64,
 }
 

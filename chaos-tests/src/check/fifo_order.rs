@@ -1,17 +1,22 @@
-//! Messages of a message group come in the order in which they were sent, and a message group that is
-//! blocked does not block any other.
+//! Checks that the messages of a message group are delivered in send order, and that a blocked
+//! message group does not block other message groups.
 //!
-//! A producer of a message group sends one message after the other, so the order of the first begins of
-//! their sends is the producing order. A delivery was decided at some moment before the end of its
-//! `receive`; by then everything earlier of its message group must have been consumed: an acknowledgement
-//! or a giving up had at least begun. Or it is in the same answer. And nothing of that may come again
-//! afterwards, since then it was not consumed, whatever became of its acknowledgement.
+//! **Order.** A producer sends the messages of a message group sequentially, so the send order is
+//! the order of their first invocations. When a `receive` completes, every earlier message of the
+//! message group must either precede the delivery in the same response or be consumed, meaning that
+//! an acknowledgement or a dead-letter request has at least been invoked. A message that is
+//! redelivered afterwards was not consumed, whatever the outcome of its acknowledgement.
 //!
-//! A lite topic is a message group whose queue nobody else is in; its turn does not come before somebody
-//! subscribes to it. A blocked one must not block the others of its topic.
-//! A message waits for its turn only while somebody asks: consumers that are all at work are no delay.
+//! **Progress.** A message is *eligible* once its send is acknowledged and its predecessors are
+//! consumed. It must then be delivered promptly. Only time with a pending receive counts as
+//! waiting, so busy consumers do not cause violations.
 //!
-//! Groups that were not made for it (`Group` lines) consume concurrently and are not judged.
+//! A lite topic is treated as a message group with a dedicated queue. Its messages are not eligible
+//! until a client subscribes, and a blocked lite topic must not block others in the same parent
+//! topic.
+//!
+//! Consumer groups without the FIFO flag in their `group` event consume concurrently and are not
+//! checked.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -22,19 +27,19 @@ use super::window::{SETTLING_NS, Window, calm_after, is_calm};
 use super::{Checker, Expectations, Finding};
 use crate::history::{Action, Kind};
 
-/// From here on a message group counts as held up.
+/// The minimum time between two deliveries of a message for its message group to count as blocked.
 const HELD_NS_MIN: u64 = 4_000_000_000;
-/// The longest that a receive takes whose end nobody wrote down.
+/// The assumed maximum duration of a receive that has no completion event.
 const RECEIVE_NS_MAX: u64 = 10_000_000_000;
-/// How long it takes to ask again after an answer that was lost.
+/// The time that a consumer needs to retry a receive whose response was lost.
 const ASKED_AGAIN_NS: u64 = 1_000_000_000;
-/// How long a message may wait once the one before it is consumed. Less than any invisible time; usually a tenth of a
-/// second.
+/// The maximum time that an eligible message may wait. It is shorter than any invisible time that
+/// the workloads use. A typical wait is 100 ms.
 const TURN_MS_MAX: u64 = 6000;
 
-/// In each queue the messages of a message group lie in their order, all in one queue; each delivery of
-/// one finds the earlier ones consumed; and a message whose turn it is comes within
-/// `TURN_MS_MAX` while nothing is broken, whatever blocks the others.
+/// Checks that each message group is stored in order in a single queue, and that no message is
+/// delivered before its predecessors are consumed. While no fault is active, an eligible message
+/// must also be delivered within `TURN_MS_MAX`, even if other message groups are blocked.
 pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
     let mut judge = Judge::new(Checker::FifoOrder);
     let lines = Line::all(view);
@@ -55,25 +60,25 @@ pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
         judge.unknown("no message has a message group");
     }
     if groups.is_empty() {
-        judge.unknown("no consumer group keeps the order");
+        judge.unknown("no consumer group is FIFO");
     } else if beside == 0 {
-        judge.unknown("no message had its turn beside a message group that was held up");
+        judge.unknown("no message was eligible while another message group was blocked");
     }
     judge.finish(format!(
-        "{messages} messages of {} message groups, {beside} had their turn beside one that was held up",
+        "{messages} messages in {} message groups, {beside} eligible while another was blocked",
         lines.len()
     ))
 }
 
-/// Topic and message group.
+/// A topic, paired with either a message group or a message value.
 type Name<'a> = (&'a str, &'a str);
 
 /// The messages of a message group.
 #[derive(Default)]
 struct Line<'a> {
-    /// In producing order.
+    /// The message values, in send order.
     messages: Vec<&'a str>,
-    /// It is a lite topic.
+    /// Whether the message group is a lite topic.
     is_lite: bool,
 }
 
@@ -100,7 +105,8 @@ impl<'a> Line<'a> {
 }
 
 impl Line<'_> {
-    /// Whoever has the same one, of the same topic, must not be held up with it.
+    /// Returns the key shared by the message groups of a topic that could wrongly block each other:
+    /// the queue ID, or one common key for all lite topics.
     fn lane(&self, queue_id: u32) -> u32 {
         if self.is_lite { u32::MAX } else { queue_id }
     }
@@ -119,25 +125,25 @@ fn judge_stored(
     for pair in placed.windows(2) {
         let ((before, (one, line)), (after, (other, other_line))) = (pair[0], pair[1]);
         let wrong = match one.queue_id == other.queue_id {
-            false => "in another queue than",
+            false => "in a different queue from",
             true if other.offset < one.offset => "before",
             true => continue,
         };
         let text = format!(
-            "message group {message_group}: {after} lies {wrong} {before}, which was sent before it: \
-             {other} and {one}"
+            "message group {message_group}: {after} is stored {wrong} {before}, which was sent \
+             earlier: {other} and {one}"
         );
         judge.violation(text, [*line, *other_line]);
     }
 }
 
-/// When a group was done with its messages.
+/// The times at which a consumer group consumed each message, keyed by topic and value.
 struct Consumed<'a> {
-    /// When that may have begun, by topic and value.
+    /// The earliest invocation of an acknowledgement or dead-letter request.
     begun_ns: HashMap<Name<'a>, u64>,
-    /// When it was certain.
+    /// The earliest successful completion of an acknowledgement or dead-letter request.
     ok_ns: HashMap<Name<'a>, u64>,
-    /// The latest begin of a receive that brought it.
+    /// The latest invocation of a receive that returned the message.
     received_ns: HashMap<Name<'a>, u64>,
 }
 
@@ -154,7 +160,7 @@ impl<'a> Consumed<'a> {
             let received_ns = chain.handed.iter().map(|handed| handed.invoke_ns).max();
             consumed.received_ns.extend(received_ns.map(|ns| (key, ns)));
         }
-        // The leader gave up on it, at a time that nobody was told.
+        // The leader dead-lettered these messages at a time that the history does not record.
         let dead = &view.dead_letters;
         for send in view.sends.iter().filter(|send| dead.contains_key(&(by, send.value))) {
             consumed.begun_ns.entry((send.topic, send.value)).or_insert(0);
@@ -179,7 +185,7 @@ fn judge_deliveries(
         for (position, value) in line.messages.iter().enumerate() {
             positions.insert((name.0, value), (name, position));
             fronts.push(front_ns);
-            // A message that no replica has and nobody received blocks nothing.
+            // A message that was never observed in a queue cannot block its successors.
             if places.contains_key(&(name.0, *value)) {
                 front_ns = front_ns.max(done_ns(consumed, (name.0, value)));
             }
@@ -201,8 +207,8 @@ fn judge_deliveries(
                     let (value, attempt, message_group) =
                         (&delivery.value, delivery.attempt, name.1);
                     let text = format!(
-                        "message group {message_group}, group {group}: {value} (attempt {attempt}) came \
-                         while {in_the_way}, which was sent before it, was not consumed"
+                        "message group {message_group}, group {group}: {value} (attempt {attempt}) \
+                         was delivered before its predecessor {in_the_way} was consumed"
                     );
                     let (_, line) = places[&(receive.topic, *in_the_way)];
                     judge.violation(text, receive.operation.lines().chain([line]));
@@ -213,13 +219,15 @@ fn judge_deliveries(
     }
 }
 
-/// From when on a message may have been consumed. What came again after that was not.
+/// Returns the earliest time at which a message may have been consumed. A later redelivery proves
+/// that it was not yet consumed.
 fn done_ns(consumed: &Consumed<'_>, message: Name<'_>) -> u64 {
     let begun_ns = consumed.begun_ns.get(&message).copied().unwrap_or(u64::MAX);
     begun_ns.max(consumed.received_ns.get(&message).copied().unwrap_or(0))
 }
 
-/// Returns how many messages had their turn beside a message group that was held up.
+/// Reports eligible messages that waited too long. Returns the number of messages that became
+/// eligible while another message group was blocked.
 fn judge_turns(
     view: &View<'_>,
     expect: &Expectations,
@@ -237,7 +245,7 @@ fn judge_turns(
     let held = held(view, group, lines, places);
     let subscribed = subscribed(view, group);
     let max_ns = TURN_MS_MAX * 1_000_000;
-    // What was asked for beyond measure comes later.
+    // After an overload, the backlog delays deliveries, so extend the grace period.
     let after_load_ns = expect.settling_max_ms.unwrap_or(0).saturating_mul(1_000_000);
     let settling_ns = SETTLING_NS.saturating_add(after_load_ns);
     for (name, line) in lines {
@@ -262,7 +270,7 @@ fn judge_turns(
             let came = (turn_ns, first.end_ns);
             let Some(due_ns) = due(&view.windows, came, max_ns, settling_ns) else { continue };
             let waited_ns = asking.time_ns(due_ns, first.end_ns);
-            // It should have come by then.
+            // The deadline for the delivery, counting only time with a pending receive.
             let wanted_ns = asking.asked_for(due_ns, max_ns);
             let between = (due_ns.min(first.end_ns), first.end_ns.min(wanted_ns));
             let swallowed =
@@ -279,11 +287,11 @@ fn judge_turns(
             if wait_ms > TURN_MS_MAX {
                 let message_group = name.1;
                 let beside = beside.map_or_else(String::new, |one| {
-                    format!(", while message group {} beside it was held up", one.message_group)
+                    format!(", while message group {} was blocked", one.message_group)
                 });
                 let text = format!(
-                    "message group {message_group}, group {group}: {value} came {wait_ms} ms after its \
-                     turn, at most {TURN_MS_MAX} ms are allowed{beside}"
+                    "message group {message_group}, group {group}: {value} waited {wait_ms} ms \
+                     after becoming eligible, limit {TURN_MS_MAX} ms{beside}"
                 );
                 judge.violation(text, [first.line]);
             }
@@ -292,7 +300,7 @@ fn judge_turns(
     beside_held
 }
 
-/// When somebody asked and was answered: times in order, none of which overlap.
+/// The sorted, disjoint intervals during which at least one successful receive was pending.
 struct Asking(Vec<(u64, u64)>);
 
 impl Asking {
@@ -313,7 +321,7 @@ impl Asking {
         Self(joined)
     }
 
-    /// For how long between two moments.
+    /// Returns the total polling time between `from_ns` and `until_ns`.
     fn time_ns(&self, from_ns: u64, until_ns: u64) -> u64 {
         let first = self.0.partition_point(|(_, end)| *end <= from_ns);
         let overlapping = self.0[first..].iter().take_while(|(begin, _)| *begin < until_ns);
@@ -322,7 +330,8 @@ impl Asking {
             .sum()
     }
 
-    /// The moment by which somebody asked for so long, from another moment on; never is `u64::MAX`.
+    /// Returns the time at which `length_ns` of polling has accumulated since `from_ns`, or
+    /// `u64::MAX` if it never does.
     fn asked_for(&self, from_ns: u64, mut length_ns: u64) -> u64 {
         let first = self.0.partition_point(|(_, end)| *end <= from_ns);
         for (begin, end) in &self.0[first..] {
@@ -337,8 +346,9 @@ impl Asking {
     }
 }
 
-/// From when on a message was due, `max_ns` long or until it came: its turn or, if something was broken then
-/// or shortly before, the moment after which nothing was. None: until it came something was.
+/// Returns the time from which a message's wait is measured: the start of the first fault-free
+/// period at or after `turn_ns` that lasts for `max_ns` or until the delivery. Faults are extended
+/// by `settling_ns`. Returns `None` if faults lasted until the delivery.
 fn due(
     windows: &[Window<'_>],
     (turn_ns, came_ns): (u64, u64),
@@ -356,22 +366,23 @@ fn due(
     }
 }
 
-/// Between what a message may have been handed out whose answer was lost, and that came again by asking
-/// again. Without that it comes at its second attempt.
+/// Returns the interval in which a receive with a lost response may have delayed a message that the
+/// retry then returned as attempt 1. Without a retry, the message arrives as attempt 2.
 fn abandoned(receive: &Receive<'_>) -> (u64, u64) {
     let begin_ns = receive.operation.invoke_ns();
     let end_ns = receive.operation.end.map(|end| end.time_ns.saturating_add(ASKED_AGAIN_NS));
     (begin_ns, end_ns.unwrap_or_else(|| begin_ns.saturating_add(RECEIVE_NS_MAX)))
 }
 
-/// A message group that nothing came of for a while, since one of its messages was with a consumer.
+/// An interval in which a message group was blocked because one of its messages was in flight.
 struct Held<'a> {
     message_group: &'a str,
     from_ns: u64,
     until_ns: u64,
 }
 
-/// When somebody of a group was first told that it subscribes, by topic and lite topic.
+/// Returns the time of the consumer group's first successful subscription, keyed by topic and lite
+/// topic.
 fn subscribed<'a>(view: &View<'a>, by: &str) -> HashMap<Name<'a>, u64> {
     let mut first_ns = HashMap::new();
     for operation in &view.operations {
@@ -385,7 +396,7 @@ fn subscribed<'a>(view: &View<'a>, by: &str) -> HashMap<Name<'a>, u64> {
     first_ns
 }
 
-/// By topic and lane.
+/// Returns the intervals in which message groups were blocked, keyed by topic and `lane`.
 fn held<'a>(
     view: &View<'a>,
     group: &str,
@@ -418,7 +429,7 @@ mod tests {
     use super::Checker::FifoOrder;
     use crate::history::Phase;
 
-    /// Three messages of one message group and one of another, stored in one queue.
+    /// Returns a history with three messages of message group `x` and one of `y`, all in one queue.
     fn sent() -> History {
         let mut history = History::new();
         history.group("g", 17, true);
@@ -441,10 +452,10 @@ mod tests {
     fn a_later_message_must_not_come_while_an_earlier_one_is_out() {
         let mut history = sent();
         history.received("g", &[("x1", 1)], 10_000).received("g", &[("x2", 1)], 10_000);
-        let text = "message group x, group g: x2 (attempt 1) came while x1, which was sent before it, \
-                    was not consumed";
+        let text = "message group x, group g: x2 (attempt 1) was delivered before its predecessor \
+                    x1 was consumed";
         assert_eq!(history.texts(FifoOrder), [text]);
-        // Another group may.
+        // A consumer group that is not FIFO may receive out of order.
         let mut history = sent();
         history.received("h", &[("x1", 1)], 10_000).received("h", &[("x2", 1)], 10_000);
         assert_eq!(history.texts(FifoOrder), [""; 0]);
@@ -456,7 +467,7 @@ mod tests {
         history.received("g", &[("x1", 1)], 10).ack_begins(4, "g", "x1", 1);
         history.ack_ends(4, Phase::Unknown, "g", "x1", 1).received("g", &[("x2", 1)], 10);
         assert_eq!(history.texts(FifoOrder), [""; 0]);
-        // It has not: the message came again.
+        // The redelivery proves that the acknowledgement had no effect.
         history.at(5_000).received("g", &[("x1", 2)], 10);
         assert_eq!(history.texts(FifoOrder).len(), 1);
     }
@@ -479,7 +490,7 @@ mod tests {
         history.received("g", &[("x1", 1), ("x2", 1)], 10);
         history.at(5_000).received("g", &[("x1", 2), ("x2", 2)], 10);
         assert_eq!(history.texts(FifoOrder), [""; 0]);
-        // In the wrong order within an answer.
+        // The order is also checked within one response.
         let mut history = sent();
         history.received("g", &[("x2", 1), ("x1", 1)], 10);
         assert_eq!(history.texts(FifoOrder).len(), 1);
@@ -506,8 +517,8 @@ mod tests {
         history.group("g", 17, true).sent_in("x", "x1").sent_in("x", "x2").sent_in("x", "x3");
         history.stored("n1", 0, 5, "x1").stored("n1", 0, 4, "x2").stored("n1", 1, 9, "x3");
         let texts = history.texts(FifoOrder);
-        assert!(texts[0].starts_with("message group x: x2 lies before x1"), "{texts:?}");
-        assert!(texts[1].starts_with("message group x: x3 lies in another queue than x2"));
+        assert!(texts[0].starts_with("message group x: x2 is stored before x1"), "{texts:?}");
+        assert!(texts[1].starts_with("message group x: x3 is stored in a different queue from x2"));
     }
 
     #[test]
@@ -531,10 +542,10 @@ mod tests {
             history.judged(FifoOrder)
         };
         assert_eq!(waiting(2_100, 2_500).verdict, Verdict::Pass);
-        assert_eq!(waiting(12_000, 15_000).verdict, Verdict::Pass, "nobody asked");
+        assert_eq!(waiting(12_000, 15_000).verdict, Verdict::Pass, "no receive was pending");
         let finding = waiting(2_100, 15_000);
-        let text = "message group y, group g: y2 came 12901 ms after its turn, at most 6000 ms are \
-                    allowed, while message group x beside it was held up";
+        let text = "message group y, group g: y2 waited 12901 ms after becoming eligible, limit \
+                    6000 ms, while message group x was blocked";
         assert_eq!(finding.violations[0].text, text);
     }
 
@@ -544,7 +555,7 @@ mod tests {
         history.received("g", &[("x1", 1)], 10_000).fault_begins("kill", "n1");
         history.at(20_000).fault_ends("kill", "n1", true).received("g", &[("y1", 1)], 10_000);
         assert_eq!(history.texts(FifoOrder), [""; 0]);
-        // Nor what came soon after.
+        // A delivery soon after the fault is not a violation either.
         let mut history = sent();
         history.received("g", &[("x1", 1)], 10_000).fault_begins("kill", "n1");
         history.at(20_000).fault_ends("kill", "n1", true);
@@ -560,11 +571,11 @@ mod tests {
         let mut history = sent();
         history.received("g", &[("x1", 1)], 10_000).fault_begins("kill", "n1");
         history.at(20_000).fault_ends("kill", "n1", true).receive_begins(7, "g");
-        // Another fault does not excuse what should have come before it.
+        // A later fault does not excuse a delivery that was overdue before the fault began.
         history.at(34_000).fault_begins("kill", "n2").at(36_000).fault_ends("kill", "n2", true);
         history.receive_ends(7, "g", &[], 0).at(37_000).received("g", &[("y1", 1)], 10_000);
         let texts = history.texts(FifoOrder);
-        assert!(texts[0].starts_with("message group y, group g: y1 came 11"), "{texts:?}");
+        assert!(texts[0].starts_with("message group y, group g: y1 waited 11"), "{texts:?}");
         assert_eq!(texts.len(), 1);
     }
 }

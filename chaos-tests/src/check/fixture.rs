@@ -1,10 +1,10 @@
-//! Histories for the tests of the checkers, written by hand.
+//! A builder of handwritten histories for the checker tests.
 
 use super::{Checker, Expectations, Finding, View, run};
 use crate::history::{Action, Delivery, Event, Kind, Phase, Stage};
 
-/// A history under construction. Each line is one millisecond after the one before it. Everything is
-/// about topic `t` unless it says otherwise.
+/// A history under construction. Consecutive events are 1 ms apart, and use topic `t` unless
+/// specified otherwise.
 pub struct History {
     pub events: Vec<Event>,
     next_ns: u64,
@@ -17,8 +17,8 @@ impl History {
         Self { events: Vec::new(), next_ns: 0 }
     }
 
-    /// Nothing is wrong with it: three replicas, a change of leader under a fault, a send without
-    /// known outcome, a redelivery after its time, and a complete drain.
+    /// Returns a valid history with three replicas, a leader change during a fault, a send with an
+    /// unknown outcome, a redelivery after the invisible time, and a complete drain.
     pub fn good() -> Self {
         let mut history = Self::new();
         history.mark("warm_up").admin(9, "topic", "t", "create", Some(false));
@@ -42,8 +42,8 @@ impl History {
         history
     }
 
-    /// Like [`History::good`] and long: about twelve lines for each message. Four producers at a time,
-    /// four queues, and a fault in the middle.
+    /// Returns a long valid history with four concurrent producers, four queues, and a fault that
+    /// starts halfway. Each message adds about eight events.
     pub fn good_and_long(messages: u64) -> Self {
         let mut history = Self::new();
         let value = |number| format!("v{number}");
@@ -73,18 +73,18 @@ impl History {
         history
     }
 
-    /// What a checker finds in it, with all clocks in step.
+    /// Runs one checker on the history, with no tolerance for clock skew.
     pub fn judged(&self, checker: Checker) -> Finding {
         let expect = Expectations { clock_slack_ms: 0, ..Expectations::default() };
         run(checker, &View::new(&self.events), &expect)
     }
 
-    /// The violations among that.
+    /// Runs one checker and returns the texts of its violations.
     pub fn texts(&self, checker: Checker) -> Vec<String> {
         self.judged(checker).violations.into_iter().map(|violation| violation.text).collect()
     }
 
-    /// The next line is at this time.
+    /// Sets the time of the next event.
     pub fn at(&mut self, time_ms: u64) -> &mut Self {
         self.next_ns = time_ms * MS;
         self
@@ -111,12 +111,13 @@ impl History {
         self
     }
 
-    /// Nothing is wrong with it: messages that keep an order, lie in a lite topic, come later, are decided about, are pulled
-    /// or become dead letters; and one fault, after which all resume.
+    /// Returns a valid history with FIFO, lite topic, delayed, transactional, pulled and
+    /// dead-lettered messages, and one fault after which all clients resume.
     pub fn good_features() -> Self {
         let mut history = Self::new();
         history.mark("warm_up").group("g", 2, true).status("n1", "leader", 1, 1, 1);
-        // In order: "x1" is with a consumer that never acknowledges, and "y1" has its turn beside it.
+        // FIFO: "x1" is never acknowledged, and "y1" is delivered while message group "x" is
+        // blocked.
         history.sent_in("x", "x1").sent_in("x", "x2").received("g", &[("x1", 1)], 10_000);
         history
             .at(3_000)
@@ -125,11 +126,12 @@ impl History {
             .acked("g", "y1", 1);
         history.at(11_000).received("g", &[("x1", 2)], 10_000);
         history.at(22_000).received("g", &[("x2", 1)], 10_000).acked("g", "x2", 1);
-        // Later: one comes, one is taken back.
+        // Delayed messages: one is delivered and one is recalled.
         history.sent_later("due", 30_000).sent_later("back", 30_000).recall(Phase::Ok, "back");
         history.at(29_000).receive_begins(3, "g").at(30_005);
         history.receive_ends(3, "g", &[("due", 1)], 10_000).acked("g", "due", 1);
-        // Decided one way, the other, by being asked, and never.
+        // Transactions: one is committed, one is rolled back after a check, and one is never
+        // decided.
         history.sent_half("yes").ended("yes", true).ended("yes", true);
         history.sent_half("no").at(32_000).checked("no").ended("no", false);
         history.end_transaction(Phase::Fail, "no", true).sent_half("never");
@@ -140,7 +142,7 @@ impl History {
         history.mark("healed").sent_lite("z", "z1").mark("drain");
         history.received("g", &[("last", 1), ("z1", 1)], 10_000).acked("g", "last", 1);
         history.acked("g", "z1", 1);
-        // "x1" is a dead letter, and no reader of its queue passes over it.
+        // "x1" is dead-lettered, but a pull consumer still reads it from its original queue.
         let stored = ["x1", "x2", "y1", "due", "yes", "last", "z1"];
         let all: Vec<_> = stored.into_iter().zip(0..).collect();
         history.got_offset(None).pulled(0, &all[..4], 4).kept_offset(Phase::Ok, 4);
@@ -176,7 +178,7 @@ impl History {
         self.push(process, Phase::Unknown, send(value, None, None), None)
     }
 
-    /// Acknowledged, without its offset.
+    /// Adds an acknowledged send without an offset.
     pub fn sent(&mut self, value: &str) -> &mut Self {
         self.send_begins(1, value);
         self.push(1, Phase::Ok, send(value, None, None), None)
@@ -186,38 +188,38 @@ impl History {
         self.send_begins(1, value).send_ok(1, value, offset)
     }
 
-    /// Begins to send one of a message group.
+    /// Adds the invocation of a FIFO send.
     pub fn send_begins_in(&mut self, process: u32, message_group: &str, value: &str) -> &mut Self {
         let message_group = message_group.to_owned();
         self.push(process, Phase::Invoke, send_of(value, Kind::Fifo { message_group }), None)
     }
 
-    /// Acknowledged, of a message group.
+    /// Adds an acknowledged FIFO send.
     pub fn sent_in(&mut self, message_group: &str, value: &str) -> &mut Self {
         self.send_begins_in(1, message_group, value);
         let message_group = message_group.to_owned();
         self.push(1, Phase::Ok, send_of(value, Kind::Fifo { message_group }), None)
     }
 
-    /// Acknowledged, of a lite topic.
+    /// Adds an acknowledged send to a lite topic.
     pub fn sent_lite(&mut self, lite_topic: &str, value: &str) -> &mut Self {
         let action = send_of(value, Kind::Lite { lite_topic: lite_topic.to_owned() });
         self.push(1, Phase::Invoke, action.clone(), None).push(1, Phase::Ok, action, None)
     }
 
-    /// Acknowledged, and to come at this time.
+    /// Adds an acknowledged send of a delayed message that is due at `due_ms`.
     pub fn sent_later(&mut self, value: &str, due_ms: u64) -> &mut Self {
         let action = send_of(value, Kind::Delay { due_ms });
         self.push(1, Phase::Invoke, action.clone(), None).push(1, Phase::Ok, action, None)
     }
 
-    /// Acknowledged, to be decided about within a second.
+    /// Adds an acknowledged send of a half message whose transaction check is due after one second.
     pub fn sent_half(&mut self, value: &str) -> &mut Self {
         let action = send_of(value, Kind::Half { recovery_ms: 1_000 });
         self.push(1, Phase::Invoke, action.clone(), None).push(1, Phase::Ok, action, None)
     }
 
-    /// A commit or a rollback.
+    /// Adds a commit or a rollback with the outcome `phase`.
     pub fn end_transaction(&mut self, phase: Phase, value: &str, commit: bool) -> &mut Self {
         let (topic, value) = ("t".into(), value.into());
         let refused = phase == Phase::Fail;
@@ -245,7 +247,7 @@ impl History {
 
     // Consumption.
 
-    /// Whoever receives, unless it says otherwise, says to which lite topics it subscribes.
+    /// Adds a lite topic subscription by process 3, which is also the default process for receives.
     pub fn subscribed(&mut self, phase: Phase, group: &str, lite_topics: &[&str]) -> &mut Self {
         let lite_topics = lite_topics.iter().map(|name| (*name).to_owned()).collect();
         let action = Action::Subscribe { group: group.into(), topic: "t".into(), lite_topics };
@@ -257,14 +259,14 @@ impl History {
         self.push(0, Phase::Info, Action::Group { group, max_attempts, fifo }, None)
     }
 
-    /// A consumer gave up on it, and was told that it is a dead letter.
+    /// Adds a successful request to dead-letter a message.
     pub fn gave_up(&mut self, group: &str, value: &str, attempt: u32) -> &mut Self {
         let (group, topic, value) = (group.to_owned(), "t".to_owned(), value.to_owned());
         let action = Action::DeadLetter { group, topic, value, attempt };
         self.push(4, Phase::Invoke, action.clone(), None).push(4, Phase::Ok, action, None)
     }
 
-    // Pulling, by group `g` in queue 0.
+    // Pull consumption by group `g` from queue 0.
 
     pub fn pulled(&mut self, from: u64, messages: &[(&str, u64)], next: u64) -> &mut Self {
         let deliveries = messages.iter();
@@ -319,7 +321,7 @@ impl History {
         self.receive_begins(3, group).receive_ends(3, group, deliveries, invisible_ms)
     }
 
-    /// One first delivery of a client that tells the place.
+    /// Adds a receive of one first delivery that includes its queue and offset.
     pub fn received_at(
         &mut self,
         group: &str,
@@ -409,13 +411,13 @@ impl History {
         self.push(0, Phase::Info, action, Some(node))
     }
 
-    /// Retention has deleted what lay before this offset of queue 0.
+    /// Records that retention deleted the messages below `min_offset` in queue 0.
     pub fn trimmed(&mut self, min_offset: u64) -> &mut Self {
         let action = Action::Trimmed { topic: "t".into(), queue_id: 0, min_offset };
         self.push(0, Phase::Info, action, None)
     }
 
-    /// The state hash is that of the applied index; the leader is not told.
+    /// Adds a node status with no known leader. The state hash is derived from the applied index.
     pub fn status(
         &mut self,
         node: &str,

@@ -1,14 +1,14 @@
-//! How a finding comes about.
+//! Builds a `Finding` from the violations that a checker reports.
 
 use super::{Checker, Finding, VIOLATIONS_MAX, Verdict, Violation};
 
-/// Lines that one violation names; more would tell nothing new.
+/// The maximum number of events cited per violation.
 const EVENTS_MAX: usize = 20;
 
-/// Reasons for an unknown verdict that a note lists.
+/// The maximum number of reasons for an unknown verdict that a note lists.
 const REASONS_MAX: usize = 5;
 
-/// Gathers what one checker sees.
+/// Collects the violations of one checker and its reasons for an unknown verdict.
 pub(super) struct Judge {
     finding: Finding,
     unknown: Vec<String>,
@@ -26,19 +26,19 @@ impl Judge {
         Self { finding, unknown: Vec::new() }
     }
 
-    /// A promise was broken; `events` are the lines that show it.
+    /// Records a violation. `events` are the indexes of the events that prove it.
     pub(super) fn violation(&mut self, text: String, events: impl IntoIterator<Item = u64>) {
         let events = events.into_iter().take(EVENTS_MAX).collect();
         self.finding.violations.push(Violation { text, events });
     }
 
-    /// The history does not hold what would be needed.
+    /// Records that the history lacks evidence that the checker needs.
     pub(super) fn unknown(&mut self, reason: impl Into<String>) {
         self.unknown.push(reason.into());
     }
 
-    /// Ends with a sentence about what was looked at. The earliest violation comes first: what
-    /// follows it is often its consequence.
+    /// Returns the finding, with `looked_at` as its note. Violations are sorted earliest first,
+    /// because later violations are often consequences of the first.
     pub(super) fn finish(mut self, looked_at: String) -> Finding {
         let finding = &mut self.finding;
         finding.violation_count = finding.violations.len() as u64;
@@ -65,7 +65,7 @@ impl Judge {
     }
 }
 
-/// Milliseconds of nanoseconds, for sentences.
+/// Converts nanoseconds to whole milliseconds.
 pub(super) fn ms(nanoseconds: u64) -> u64 {
     nanoseconds / 1_000_000
 }

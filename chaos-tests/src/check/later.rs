@@ -1,4 +1,4 @@
-//! Messages that are not delivered as soon as they are sent: delayed ones and halves.
+//! Determines when delayed and half messages become deliverable.
 
 use super::operation::{Operation, Outcome};
 use super::view::{Send, View};
@@ -7,7 +7,7 @@ use crate::history::{Action, Event, Kind};
 const MS_NS: u64 = 1_000_000;
 
 impl View<'_> {
-    /// Whether an acknowledged message must be there by the line `end`.
+    /// Returns whether an acknowledged message must have become deliverable by the event `end`.
     pub(super) fn is_owed(&self, send: &Send<'_>, end: &Event) -> bool {
         let message = &self.messages[&(send.topic, send.value)];
         let committed = |decision: &Operation<'_>| {
@@ -16,7 +16,7 @@ impl View<'_> {
         };
         match send.kind {
             Kind::Normal | Kind::Fifo { .. } | Kind::Lite { .. } => true,
-            // A recall whose outcome nobody knows may have taken effect.
+            // A recall with an unknown outcome may have taken effect.
             Kind::Delay { .. } => {
                 due_ns(send).is_some_and(|due_ns| due_ns < end.time_ns)
                     && message.recalls.iter().all(|recall| recall.outcome() == Outcome::Fail)
@@ -26,12 +26,12 @@ impl View<'_> {
     }
 }
 
-/// When a delayed message is due, on the clock of the history.
+/// Returns the due time of a delayed message on the history's clock, or `None` for other messages.
 pub(super) fn due_ns(send: &Send<'_>) -> Option<u64> {
     let Kind::Delay { due_ms } = send.kind else { return None };
     let begin = send.operation.invoke;
     let begin_ms = begin.time_ns / MS_NS;
-    // Both clocks of one line tell how far they are apart.
+    // The invocation has both timestamps, which gives the offset between the two clocks.
     let since_begin_ms = due_ms.saturating_sub(begin.wall_ms);
     let back_ms = begin.wall_ms.saturating_sub(*due_ms);
     Some((begin_ms.saturating_add(since_begin_ms)).saturating_sub(back_ms).saturating_mul(MS_NS))

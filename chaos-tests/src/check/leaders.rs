@@ -1,4 +1,4 @@
-//! One leader in each term, and no node that forgets.
+//! Checks Raft's election safety, and that terms and commit indexes do not regress.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -7,12 +7,15 @@ use super::view::{Status, View};
 use super::window::{may_be_emptied, may_have_restarted};
 use super::{Checker, Finding};
 
-/// In each term at most one node leads and all nodes believe in the same one. A node's term never
-/// goes back unless its disk was emptied. Its commit index, which it keeps in memory only, goes back
-/// at most when it was restarted; what it had applied it knew committed by its next status.
+/// Checks the following:
 ///
-/// A status is not read at one moment: its applied index may be some entries ahead of its commit
-/// index, so it is compared with the commit index of the next status as well.
+/// - Each term has at most one leader, and all nodes agree on its ID.
+/// - A node's term never decreases unless its disk was wiped.
+/// - A node's commit index, which is volatile, never decreases unless the node restarted.
+/// - A node applies only committed entries.
+///
+/// A status is not an atomic snapshot, and its applied index may be ahead of its commit index. The
+/// applied index is therefore also compared with the commit index of the next status.
 pub fn check(view: &View<'_>) -> Finding {
     let mut judge = Judge::new(Checker::Leaders);
     let terms = leaders_of_terms(view, &mut judge);
@@ -26,12 +29,13 @@ pub fn check(view: &View<'_>) -> Finding {
     if view.statuses.is_empty() {
         judge.unknown("no status was read");
     } else if terms == 0 {
-        judge.unknown("nobody was seen to lead");
+        judge.unknown("no leader was observed");
     }
     judge.finish(format!("{} statuses, {terms} terms with a leader", view.statuses.len()))
 }
 
-/// Returns how many terms were seen to have a leader.
+/// Reports terms with more than one leader. Returns the number of terms in which a leader was
+/// observed.
 fn leaders_of_terms(view: &View<'_>, judge: &mut Judge) -> usize {
     let mut leaders: BTreeMap<u64, BTreeMap<&str, u64>> = BTreeMap::new();
     for status in view.statuses.iter().filter(|status| status.role == "leader") {
@@ -54,7 +58,9 @@ fn beliefs(view: &View<'_>, judge: &mut Judge) {
         if one.leader_id != status.leader_id && told.insert((status.term, status.leader_id)) {
             let (term, believed, other) = (status.term, one.leader_id, status.leader_id);
             let (node, other_node) = (one.node, status.node);
-            let text = format!("in term {term} {node} follows {believed} and {other_node} {other}");
+            let text = format!(
+                "in term {term}, {node} follows {believed} but {other_node} follows {other}"
+            );
             judge.violation(text, [one.event.index, status.event.index]);
         }
     }
@@ -76,7 +82,7 @@ fn judge_step(view: &View<'_>, before: &Status<'_>, status: &Status<'_>, judge: 
     let applied = before.applied_index;
     if applied > from.max(to) && !restarted() {
         let text =
-            format!("{node} has applied {applied} and knows at most {} committed", from.max(to));
+            format!("{node} has applied {applied} but its commit index is only {}", from.max(to));
         judge.violation(text, lines);
     }
 }
@@ -113,7 +119,7 @@ mod tests {
                 *leader_id = id;
             }
         }
-        assert_eq!(history.texts(Leaders), ["in term 3 n1 follows 1 and n3 2"]);
+        assert_eq!(history.texts(Leaders), ["in term 3, n1 follows 1 but n3 follows 2"]);
     }
 
     #[test]
@@ -145,6 +151,6 @@ mod tests {
         history.status("n1", "leader", 3, 4, 6).status("n1", "leader", 3, 6, 6);
         assert_eq!(history.texts(Leaders), [""; 0]);
         history.status("n1", "leader", 3, 6, 9).status("n1", "leader", 3, 8, 8);
-        assert_eq!(history.texts(Leaders), ["n1 has applied 9 and knows at most 8 committed"]);
+        assert_eq!(history.texts(Leaders), ["n1 has applied 9 but its commit index is only 8"]);
     }
 }

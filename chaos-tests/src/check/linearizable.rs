@@ -1,10 +1,10 @@
-//! Topics and consumer groups behave as if there were one copy of them and one operation at a time.
+//! Checks that admin operations on topics and consumer groups are linearizable.
 //!
-//! Each topic and group is an object of its own: if each has such an order, all together have one.
+//! Linearizability is a local property, so each topic and each group is checked separately.
 //!
-//! Source of the search: Wing and Gong, "Testing and Verifying Concurrent Objects" (1993), with the memory
-//! of Lowe, "Testing for linearizability" (2017): a set of operations that led to a state once is not tried
-//! again in another order.
+//! The search follows Wing and Gong, "Testing and Verifying Concurrent Objects" (1993), with the
+//! memoization from Lowe, "Testing for linearizability" (2017): a set of operations that has
+//! already led to a state is not explored again in another order.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -15,11 +15,11 @@ use super::{Checker, Finding};
 
 const STEPS_MAX: usize = 2_000_000;
 
-/// For each topic and group, its creations, deletions and readings have an order that agrees with
-/// time and explains every answer about whether it existed. An operation without known outcome may
-/// have happened at any time after its begin, or never.
+/// Checks that the creates, deletes and reads of each topic and group have a total order that
+/// respects real time and explains every response. An operation with an unknown outcome may take
+/// effect at any time after its invocation, or never.
 ///
-/// Unknown for an object whose search takes more than `STEPS_MAX` steps.
+/// The verdict is unknown if the search for an object exceeds `STEPS_MAX` steps.
 pub fn check(view: &View<'_>) -> Finding {
     let mut judge = Judge::new(Checker::Linearizable);
     let objects = objects(view);
@@ -34,27 +34,28 @@ pub fn check(view: &View<'_>) -> Finding {
                 let saw = match stuck.existed {
                     Some(true) => "which found it",
                     Some(false) => "which did not find it",
-                    None => "which tells nothing",
+                    None => "which has no result",
                 };
                 let text = format!(
-                    "{kind} {name}: at most {explained} of {all} operations have an order: nothing \
-                     explains the {} at line {}, {saw}",
+                    "{kind} {name}: at most {explained} of {all} operations are linearizable: \
+                     nothing explains the {} at event {}, {saw}",
                     stuck.verb, stuck.operation.invoke.index
                 );
                 judge.violation(text, stuck.operation.lines());
             }
             Order::TooHard => {
-                judge.unknown(format!("{kind} {name}: no answer within {STEPS_MAX} steps"));
+                judge.unknown(format!("{kind} {name}: the search exceeded {STEPS_MAX} steps"));
             }
         }
     }
     if operations == 0 {
-        judge.unknown("no topic or group was made, deleted or looked at");
+        judge.unknown("no topic or group was created, deleted or read");
     }
     judge.finish(format!("{operations} operations on {} topics and groups", objects.len()))
 }
 
-/// Operations that may have an effect or tell something, by kind and name, in the order of their begins.
+/// Returns the operations that may have an effect or that have a result, in invocation order, keyed
+/// by object kind and name.
 fn objects<'v>(view: &'v View<'_>) -> BTreeMap<(&'v str, &'v str), Vec<&'v Admin<'v>>> {
     let mut objects: BTreeMap<_, Vec<&Admin<'_>>> = BTreeMap::new();
     for admin in &view.admins {
@@ -68,15 +69,15 @@ fn objects<'v>(view: &'v View<'_>) -> BTreeMap<(&'v str, &'v str), Vec<&'v Admin
     objects
 }
 
-/// One operation on an object.
+/// One operation on a topic or group, reduced to the fields that the search needs.
 #[derive(Clone, Debug)]
 struct Call<'a> {
     /// `create`, `delete` or `read`.
     verb: &'a str,
-    /// Whether the object was there before, if the answer told.
+    /// Whether the object existed before the operation, if the response reports it.
     existed: Option<bool>,
     begin_ns: u64,
-    /// When it had taken effect. None: it may at any time after its begin, or never.
+    /// The completion time, or `None` if the operation may take effect at any later time or never.
     end_ns: Option<u64>,
 }
 
@@ -87,7 +88,8 @@ impl<'a> Call<'a> {
         Self { verb: admin.verb, existed, begin_ns: admin.operation.invoke_ns(), end_ns }
     }
 
-    /// Whether the object is there afterwards; the outer none if the answer would have been another one.
+    /// Applies the operation to the model state `exists` and returns the new state. Returns `None`
+    /// if the state contradicts the response.
     fn step(&self, exists: Option<bool>) -> Option<Option<bool>> {
         if exists.is_some() && self.existed.is_some() && exists != self.existed {
             return None;
@@ -100,35 +102,37 @@ impl<'a> Call<'a> {
     }
 }
 
-/// What a search came to.
+/// The result of searching for a linearization.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Order {
     Found,
-    /// The longest order has `explained` calls, and the call `stuck` fits nowhere after them.
+    /// The longest linearizable prefix has `explained` operations, and the operation at index
+    /// `stuck` cannot follow it.
     None {
         explained: usize,
         stuck: usize,
     },
-    /// The bound was reached first.
+    /// The search reached its step limit.
     TooHard,
 }
 
-/// The calls before `next`, but for those `passed`, have taken effect in some order.
+/// A search state in which all operations before `next`, except for `passed`, are linearized.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 struct Attempt {
     next: usize,
     passed: Vec<usize>,
-    /// Whether the object is there. None: nothing has shown yet whether it was there at the beginning.
+    /// Whether the object exists, or `None` if no operation has revealed that yet.
     exists: Option<bool>,
 }
 
 impl Attempt {
-    /// Calls that have not taken effect.
+    /// Returns the indexes of the operations that are not yet linearized.
     fn left(&self, calls: &[Call<'_>]) -> impl Iterator<Item = usize> {
         self.passed.iter().copied().chain(self.next..calls.len())
     }
 
-    /// The end that comes first, and whose it is. None: nothing that is left must have taken effect.
+    /// Returns the earliest completion time among the remaining operations, and that operation's
+    /// index. Returns `None` if no remaining operation has to take effect.
     fn first_end(&self, calls: &[Call<'_>]) -> Option<(u64, usize)> {
         let mut first: Option<(u64, usize)> = None;
         for number in self.left(calls) {
@@ -142,7 +146,7 @@ impl Attempt {
         first
     }
 
-    /// The same, and then this call.
+    /// Returns the state after linearizing the operation at index `number`.
     fn then(&self, number: usize, exists: Option<bool>) -> Self {
         let next = self.next.max(number + 1);
         let left = self.passed.iter().copied().chain(self.next..next);
@@ -150,8 +154,9 @@ impl Attempt {
     }
 }
 
-/// Whether there is an order of `calls`, sorted by their begins, in which each took effect between its
-/// begin and its end and answered as it did. Calls that touch in time count as concurrent.
+/// Searches for an order in which each operation takes effect between its invocation and its
+/// completion and produces its recorded response. `calls` must be sorted by invocation time.
+/// Operations whose intervals touch count as concurrent.
 fn search(calls: &[Call<'_>], steps_max: usize) -> Order {
     let (mut open, mut tried) = (vec![Attempt::default()], HashSet::new());
     let (mut explained, mut stuck) = (0, 0);
@@ -167,7 +172,7 @@ fn search(calls: &[Call<'_>], steps_max: usize) -> Order {
         if !tried.insert(attempt.clone()) {
             continue;
         }
-        // Whatever began before that end may be next. The earliest is tried first.
+        // Any operation invoked by that completion may be next. Try the earliest first.
         let may_follow = attempt.left(calls).take_while(|number| calls[*number].begin_ns <= end_ns);
         let following = may_follow
             .filter_map(|number| Some(attempt.then(number, calls[number].step(attempt.exists)?)));
@@ -194,8 +199,8 @@ mod tests {
         history.admin(1, "group", "x", "read", Some(false));
         history.admin(2, "topic", "x", "read", Some(false));
         let finding = history.judged(Linearizable);
-        let text = "topic x: at most 1 of 2 operations have an order: nothing explains the read at \
-                    line 4, which did not find it";
+        let text = "topic x: at most 1 of 2 operations are linearizable: nothing explains the \
+                    read at event 4, which did not find it";
         assert_eq!(finding.violations[0].text, text);
         assert_eq!(finding.violations[0].events, [4, 5]);
     }
@@ -217,7 +222,7 @@ mod tests {
         assert_eq!(history.judged(Linearizable).verdict, Verdict::Pass);
     }
 
-    /// A topic that is made, and whose deletion ends so.
+    /// Returns a history that creates a topic and then deletes it with the outcome `phase`.
     fn deleted(phase: Phase) -> History {
         let mut history = History::new();
         history.admin(1, "topic", "x", "create", Some(false));
@@ -245,7 +250,8 @@ mod tests {
         assert_eq!(history.judged(Linearizable).verdict, Verdict::Fail);
     }
 
-    /// Every order of every choice of unknown operations.
+    /// Decides linearizability by brute force, trying every order and every subset of the unknown
+    /// operations.
     fn has_order(calls: &[Call<'_>], done: &mut [bool], exists: Option<bool>) -> bool {
         let left: Vec<usize> = (0..calls.len()).filter(|number| !done[*number]).collect();
         if left.iter().all(|number| calls[*number].end_ns.is_none()) {

@@ -1,13 +1,15 @@
-//! Lite topics come to those who subscribe to them, and to nobody else.
+//! Checks that the messages of a lite topic are delivered only to its subscribers.
 //!
-//! Each client says to what it subscribes as one process, one call after the other: what it was told last
-//! counts, and so may anything whose answer it did not get. What a client receives was decided after it
-//! asked first; an answer that was lost comes again although a subscription has ended since.
+//! Each client is one process that updates its subscriptions sequentially. Its last acknowledged
+//! update is in effect, and any update with an unknown outcome may be as well. A delivery may have
+//! been decided at any time since the first invocation with the same attempt ID, because a retry
+//! repeats a lost response even if the subscription has since ended.
 //!
-//! Subscriptions survive faults: clients that do not resubscribe resume receiving soon after each.
+//! Subscriptions must survive faults: clients resume receiving soon after a fault without
+//! resubscribing.
 //!
-//! Not here: the order within a lite topic and how long its messages wait (`fifo_order`), whether all of
-//! them came (`lost`).
+//! The `fifo_order` checker covers the order and wait times within a lite topic, and the `lost`
+//! checker verifies that every message is delivered.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -18,11 +20,11 @@ use super::window::Window;
 use super::{Checker, Finding};
 use crate::history::{Action, Kind};
 
-/// After a fault has ended, something of lite topics comes within this.
+/// The maximum time from the end of a fault to the next lite topic delivery.
 const GAP_NS_MAX: u64 = 5_000_000_000;
 
-/// Each delivery went to a client that subscribed to its lite topic, and deliveries resume soon after each
-/// fault, some of them to clients that subscribed before it.
+/// Checks that each delivery went to a subscriber of its lite topic, and that deliveries resume
+/// soon after each fault. The verdict is unknown unless some client resumed without resubscribing.
 pub fn check(view: &View<'_>) -> Finding {
     let mut judge = Judge::new(Checker::Lite);
     let subscriptions = Subscriptions::of(view);
@@ -58,17 +60,17 @@ pub fn check(view: &View<'_>) -> Finding {
         kept += subscriptions.kept(window, &deliveries);
     }
     if deliveries.is_empty() {
-        judge.unknown("nothing of a lite topic was delivered");
+        judge.unknown("no lite topic message was delivered");
     } else if kept == 0 {
-        judge.unknown("no client received after a fault by what it had subscribed to before");
+        judge.unknown("no client resumed receiving after a fault without resubscribing");
     }
     judge.finish(format!(
-        "{} deliveries; {kept} times a client went on after a fault without a word",
+        "{} deliveries; clients resumed after a fault without resubscribing {kept} times",
         deliveries.len()
     ))
 }
 
-/// What each process said, in turn.
+/// The subscription updates of each process, in invocation order.
 struct Subscriptions<'a>(HashMap<u32, Vec<(Operation<'a>, BTreeSet<&'a str>)>>);
 
 impl<'a> Subscriptions<'a> {
@@ -82,7 +84,8 @@ impl<'a> Subscriptions<'a> {
         Self(said)
     }
 
-    /// Whether a process may have subscribed to a lite topic at some time of a span.
+    /// Returns whether `process` may have been subscribed to `lite_topic` at any time in the
+    /// interval.
     fn may_have(
         &self,
         receive: &Receive<'_>,
@@ -96,7 +99,8 @@ impl<'a> Subscriptions<'a> {
             }
             _ => false,
         };
-        // From the last one on that counted when the span began, and what is not known to count.
+        // Consider the last update acknowledged before the interval, all later updates, and all
+        // updates with an unknown outcome.
         let said = self.0.get(&process).into_iter().flatten();
         let said: Vec<_> = said.filter(|(operation, _)| of_group(operation)).collect();
         let counted =
@@ -112,7 +116,8 @@ impl<'a> Subscriptions<'a> {
         })
     }
 
-    /// Processes that received soon after a fault, and had said nothing since it began.
+    /// Counts the processes that received a message soon after the fault without having
+    /// resubscribed since the fault began.
     fn kept(&self, window: &Window<'_>, deliveries: &[(u64, u32)]) -> usize {
         let Some(end) = window.end else { return 0 };
         let until_ns = end.time_ns.saturating_add(GAP_NS_MAX);
@@ -127,12 +132,13 @@ impl<'a> Subscriptions<'a> {
     }
 }
 
-/// From the end of a fault until something came; nothing while no message was sent.
+/// Reports a violation if deliveries do not resume soon after a fault, provided that a message was
+/// sent.
 fn judge_gap(view: &View<'_>, window: &Window<'_>, deliveries: &[(u64, u32)], judge: &mut Judge) {
     let Some(end) = window.end else { return };
     let end_ns = end.time_ns;
     let until_ns = end_ns.saturating_add(GAP_NS_MAX);
-    // Another one may strike meanwhile.
+    // Skip the check if another fault begins within the allowed gap.
     let mut others = view.windows.iter().map(|other| other.begin.time_ns);
     if others.any(|begin_ns| (end_ns..until_ns).contains(&begin_ns)) {
         return;
@@ -141,14 +147,14 @@ fn judge_gap(view: &View<'_>, window: &Window<'_>, deliveries: &[(u64, u32)], ju
     let mut sends = view.sends.iter().filter(|send| lite(send.kind));
     let is_sent = sends.any(|send| {
         let ok_ns = send.operation.ok_ns().unwrap_or(0);
-        // In its first half, so that there is time to receive it.
+        // The send must be in the first half of the gap, to leave time for its delivery.
         (end_ns..end_ns.saturating_add(GAP_NS_MAX / 2)).contains(&ok_ns)
     });
     let after = deliveries.iter().map(|(at_ns, _)| *at_ns).filter(|at_ns| *at_ns >= end_ns);
     let gap_ns = after.min().map_or(u64::MAX, |at_ns| at_ns - end_ns);
     if is_sent && gap_ns > GAP_NS_MAX {
         let text = format!(
-            "nothing of a lite topic came for {} ms after {}",
+            "no lite topic message was delivered for {} ms after {}",
             ms(GAP_NS_MAX),
             window.title()
         );
@@ -163,7 +169,7 @@ mod tests {
     use super::Checker::Lite;
     use crate::history::Phase;
 
-    /// Process 3 subscribes to `x`; `x1` and `y1` are sent.
+    /// Returns a history in which process 3 subscribes to `x`, and `x1` and `y1` are sent.
     fn sent() -> History {
         let mut history = History::new();
         history.subscribed(Phase::Ok, "g", &["x"]).sent_lite("x", "x1").sent_lite("y", "y1");
@@ -180,7 +186,7 @@ mod tests {
             history.texts(Lite),
             ["group g: y1 came to process 3, which does not subscribe to y"]
         );
-        // For another group it does not count.
+        // The subscription does not apply to another group.
         let mut history = sent();
         history.received("h", &[("x1", 1)], 10_000);
         assert_eq!(history.texts(Lite).len(), 1);
@@ -191,7 +197,7 @@ mod tests {
         let mut history = sent();
         history.subscribed(Phase::Ok, "g", &["y"]).received("g", &[("x1", 1)], 10_000);
         assert_eq!(history.texts(Lite).len(), 1);
-        // Neither is known to count.
+        // After an update with an unknown outcome, either subscription may be in effect.
         let mut history = sent();
         history.subscribed(Phase::Unknown, "g", &["y"]);
         history.received("g", &[("x1", 1), ("y1", 1)], 10_000);
@@ -213,7 +219,7 @@ mod tests {
         let finding = after(9_000);
         assert_eq!(
             finding.violations[0].text,
-            "nothing of a lite topic came for 5000 ms after kill of n1"
+            "no lite topic message was delivered for 5000 ms after kill of n1"
         );
     }
 }

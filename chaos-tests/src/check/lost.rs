@@ -1,13 +1,16 @@
-//! What was acknowledged is stored at every replica and was consumed by every group.
+//! Checks that every acknowledged message is stored on every replica and consumed by every group.
 //!
-//! Retention may let messages go: what lies below the `min_offset` of its queue is excused, unless a
-//! group has received it and not acknowledged it: that one is held until it was. Excused is also, for
-//! one group, what that group gave up on: it lies in the group's dead-letter topic.
+//! Two exceptions apply:
 //!
-//! A delayed message is due once its time has come, unless somebody may have recalled it; a half message
-//! when its commit was acknowledged.
+//! - Retention may delete messages below the `min_offset` of their queue. A message that a group
+//!   has received but not acknowledged must still be retained until it is acknowledged.
+//! - A group need not acknowledge a message that is in its dead-letter topic.
 //!
-//! Not here: what `flush = async` may lose in a power cut. Such a drill skips this checker.
+//! A delayed message counts once it is due, unless it may have been recalled. A half message counts
+//! once its commit is acknowledged.
+//!
+//! With `flush = async`, power loss may legitimately lose messages, so such drills skip this
+//! checker.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -18,8 +21,8 @@ use super::view::{Places, Send, View, dead_letters_of};
 use super::{Checker, Expectations, Finding};
 use crate::history::Action;
 
-/// Every acknowledged send is in the final reading of every replica, and was received and
-/// acknowledged by each group that received from its topic at all.
+/// Checks that every acknowledged send is in the final read of every replica, and was received and
+/// acknowledged by each group that receives from its topic.
 pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
     let mut judge = Judge::new(Checker::Lost);
     let mut acknowledged = acknowledged(view);
@@ -28,13 +31,13 @@ pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
         judge.unknown("no send was acknowledged");
     }
     let Some(drained) = view.drained() else {
-        judge.unknown("there is no complete final reading: no mark `drained` and after it `end`");
+        judge.unknown("the final read is incomplete: no `drained` mark followed by `end`");
         return judge.finish(looked_at);
     };
     acknowledged.retain(|send| view.is_owed(send, drained));
     let storage = Storage::at_the_end(view, expect, drained.index);
     for node in storage.replicas.iter().filter(|node| !storage.held.contains_key(**node)) {
-        judge.unknown(format!("the final reading has nothing of {node}"));
+        judge.unknown(format!("the final read has no messages from {node}"));
     }
     if storage.replicas.is_empty() {
         judge.unknown("no replica was read");
@@ -67,7 +70,7 @@ fn acknowledged<'a, 'v>(view: &'v View<'a>) -> Vec<&'v Send<'a>> {
     sends.filter(|send| !view.is_topic_deleted(send.topic)).collect()
 }
 
-/// What the final reading has of each replica.
+/// The contents of each replica in the final read.
 struct Storage<'a> {
     replicas: Vec<&'a str>,
     held: HashMap<&'a str, HashSet<(&'a str, &'a str)>>,
@@ -84,7 +87,7 @@ impl<'a> Storage<'a> {
         Self { replicas, held }
     }
 
-    /// Replicas that were read and do not have it.
+    /// Describes the replicas that were read and lack the message, if there are any.
     fn lacking(&self, send: &Send<'_>) -> Option<String> {
         let read = self.replicas.iter().filter_map(|node| Some((*node, self.held.get(node)?)));
         let lacks = read.filter(|(_, held)| !held.contains(&(send.topic, send.value)));
@@ -93,12 +96,12 @@ impl<'a> Storage<'a> {
     }
 }
 
-/// What each group did.
+/// The consumption progress of all consumer groups.
 struct Consumption<'v> {
-    /// Groups by the topic that they received from.
+    /// The groups that receive from each topic.
     groups: BTreeMap<&'v str, BTreeSet<&'v str>>,
     chains: &'v BTreeMap<Key<'v>, Chain<'v>>,
-    /// Group and value of each dead letter that a replica stored or a consumer received.
+    /// The group and value of each dead letter that a replica stored or a consumer received.
     dead: HashSet<(&'v str, &'v str)>,
 }
 
@@ -117,8 +120,8 @@ impl<'v> Consumption<'v> {
         Self { groups, chains: &view.chains, dead }
     }
 
-    /// What each group that is not done with it has to do with it. With `may_be_gone`, only what a
-    /// group had in its hands counts.
+    /// Describes each group that has not finished consuming the message. With `may_be_gone`, only
+    /// groups that received the message are reported.
     fn lacking(&self, send: &Send<'_>, may_be_gone: bool) -> Vec<String> {
         let groups = self.groups.get(send.topic).into_iter().flatten();
         let lacks = groups.filter_map(|group| {
@@ -136,9 +139,9 @@ impl<'v> Consumption<'v> {
     }
 }
 
-/// What retention took.
+/// The offsets that retention has deleted.
 struct Trimmed<'a> {
-    /// Highest `min_offset` seen of each queue, and of each topic.
+    /// The highest observed `min_offset` of each queue. `topics` has the maximum per topic.
     queues: HashMap<(&'a str, u32), u64>,
     topics: HashMap<&'a str, u64>,
     places: &'a Places<'a>,
@@ -158,8 +161,9 @@ impl<'a> Trimmed<'a> {
         trimmed
     }
 
-    /// Whether retention may have taken it. An acknowledgement names no queue; where no replica and
-    /// no delivery told it either, the queue that was trimmed furthest decides.
+    /// Returns whether retention may have deleted the message. A send acknowledgement has no queue
+    /// ID, so if the message was never observed in a queue, the highest `min_offset` of the topic
+    /// is used.
     fn may_hold(&self, send: &Send<'_>) -> bool {
         let Some(furthest) = self.topics.get(send.topic) else { return false };
         match (self.places.get(&(send.topic, send.value)), send.offset) {
@@ -250,7 +254,7 @@ mod tests {
         let finding = history.judged(Lost);
         assert_eq!(finding.violation_count, 1);
         assert!(finding.violations[0].text.starts_with("c of topic t"));
-        // The queue is known: "b" lay in one that was not trimmed.
+        // The queue of "b" is known, and it was not trimmed.
         let mut history = History::new();
         history.sent_at("b", 1).trimmed(2).stored("n1", 5, 1, "b");
         history.mark("drained").stored("n1", 0, 2, "x").mark("end");
@@ -279,8 +283,8 @@ mod tests {
         history.stored("n1", 0, 0, "a").mark("end");
         let finding = history.judged(Lost);
         assert_eq!(finding.verdict, Verdict::Unknown);
-        assert!(finding.note.contains("the final reading has nothing of n2"), "{}", finding.note);
-        // What was stored before the end of the drain proves nothing about the end.
+        assert!(finding.note.contains("the final read has no messages from n2"), "{}", finding.note);
+        // A `stored` event before the `drained` mark is not part of the final read.
         let mut history = History::new();
         history.sent("a").stored("n1", 0, 0, "a").mark("drained").mark("end");
         assert_eq!(history.judged(Lost).verdict, Verdict::Unknown);

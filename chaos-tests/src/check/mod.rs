@@ -1,19 +1,25 @@
-//! Judges: pure functions from a history to findings.
+//! Checkers: pure functions from a history to a [`Finding`].
 //!
-//! A checker says *fail* with the lines that prove it, *pass*, or *unknown* when the history does not
-//! hold what it would need; it never asks the cluster. Each has unit tests with bad histories.
+//! A checker returns *pass*, *fail* with the events that prove each violation, or *unknown* if the
+//! history lacks the evidence that it needs. It never contacts the cluster. Each checker has unit
+//! tests with invalid histories.
 //!
-//! - Messages: [`lost`], [`phantom`], [`duplicate`], [`order`], [`one_value`].
-//! - What messages can do: [`fifo_order`], [`lite`], [`delays`], [`transactions`], [`pull`], [`dead_letters`].
-//! - Raft: [`leaders`], [`replicas`].
-//! - Clients' view in time: [`linearizable`], [`availability`].
-//! - Whether the run proves anything: [`vacuity`].
+//! - Basic message guarantees: [`lost`], [`phantom`], [`duplicate`], [`order`], [`one_value`].
+//! - Messaging features: [`fifo_order`], [`lite`], [`delays`], [`transactions`], [`pull`],
+//!   [`dead_letters`].
+//! - Raft safety: [`leaders`], [`replicas`].
+//! - Real-time behavior as seen by clients: [`linearizable`], [`availability`].
+//! - Whether the run is conclusive: [`vacuity`].
 //!
-//! What they rely on: `stored` lines between the marks `drained` and `end` are the complete final
-//! reading of each replica, and a run whose reading broke off has no mark `end`.
+//! The *final read* consists of the `stored` events between the marks `drained` and `end`. The
+//! checkers assume that it lists the complete contents of each replica, and that a run whose final
+//! read was interrupted has no `end` mark.
 //!
-//! Invariants: time and memory are about linear in the history; the same history gives the same
-//! findings; a malformed history makes a finding unknown and never panics.
+//! # Invariants
+//!
+//! - Time and memory are roughly linear in the length of the history.
+//! - The findings are deterministic for a given history.
+//! - A malformed history leads to an unknown verdict, never to a panic.
 
 pub mod availability;
 mod chain;
@@ -50,57 +56,58 @@ pub(crate) use self::operation::Outcome;
 pub use self::view::View;
 use crate::history::Event;
 
-/// What one checker found.
+/// The result of one checker.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Finding {
-    /// The checker.
+    /// The name of the checker.
     pub checker: String,
-    /// Its verdict.
+    /// The verdict of the checker.
     pub verdict: Verdict,
-    /// What is wrong, most telling first. At most [`VIOLATIONS_MAX`].
+    /// The violations, earliest first, truncated to [`VIOLATIONS_MAX`].
     pub violations: Vec<Violation>,
-    /// How many there are in all.
+    /// The total number of violations before truncation.
     pub violation_count: u64,
-    /// One sentence: what was looked at, or why it is unknown.
+    /// A one-line summary of what was checked, followed by any reasons for an unknown verdict.
     pub note: String,
 }
 
-/// The result of a check, a drill or a suite. The order is that of severity.
+/// The result of a checker, a drill or a suite. The variants are ordered by severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
-    /// Everything that was looked at is as promised.
+    /// All checked guarantees hold.
     Pass,
-    /// Not enough was seen to tell: a fault had no effect, the final reading is incomplete.
+    /// The evidence is insufficient, for example because a fault had no effect or the final read is
+    /// incomplete.
     Unknown,
-    /// A promise was broken.
+    /// A guarantee was violated.
     Fail,
 }
 
-/// One broken promise.
+/// One violation of a guarantee.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Violation {
-    /// A sentence with names and values.
+    /// A one-line description with the names and values involved.
     pub text: String,
-    /// The lines of the history that show it.
+    /// The indexes of the history events that prove the violation.
     pub events: Vec<u64>,
 }
 
-/// Violations that a finding lists.
+/// The maximum number of violations listed in a finding.
 pub const VIOLATIONS_MAX: usize = 50;
 
 impl Verdict {
-    /// The worst of many; of none, unknown, since nothing was looked at.
+    /// Returns the most severe verdict, or `Unknown` if there is none, because nothing was checked.
     pub fn worst(verdicts: impl IntoIterator<Item = Self>) -> Self {
         verdicts.into_iter().max().unwrap_or(Self::Unknown)
     }
 }
 
-/// Runs the checkers that apply, in the order of [`Checker`].
+/// Runs the applicable checkers in the declaration order of [`Checker`].
 ///
-/// A checker applies unless [`Expectations::skipped`] names it, if [`Expectations::required`] does or
-/// the history holds what it looks at. So a drill without, say, lite topics has no finding of `lite`, unless it
-/// requires one: then that finding is unknown.
+/// A checker runs if the history contains events relevant to it or [`Expectations::required`] lists
+/// it, unless [`Expectations::skipped`] lists it. For example, a drill without lite topics has no
+/// `lite` finding, but if it requires that checker, the finding is unknown.
 pub fn all(events: &[Event], expect: &Expectations) -> Vec<Finding> {
     let view = View::new(events);
     let applies = |checker: &Checker| {
@@ -202,7 +209,8 @@ mod tests {
         }
     }
 
-    /// Names of the checkers that fail after `damage` was done to the last line that it takes.
+    /// Returns the names of the checkers that fail after `damage` has modified the last event for
+    /// which it returns `true`.
     fn failing(damage: fn(&mut Action) -> bool) -> Vec<String> {
         let mut history = History::good_and_long(100);
         history.events.iter_mut().rev().any(|event| damage(&mut event.action));
@@ -257,7 +265,8 @@ mod tests {
         assert_eq!(failing(delivered_again), ["phantom", "duplicate"]);
     }
 
-    /// Lines of a good history in any order, some of them with another phase, process, time or node.
+    /// Generates events of valid histories in random order, some with a different phase, process,
+    /// time or node.
     fn odd_lines() -> impl Strategy<Value = Vec<Event>> {
         let phases = [Phase::Invoke, Phase::Ok, Phase::Fail, Phase::Unknown, Phase::Info];
         let phase = prop::option::of(prop::sample::select(phases.to_vec()));

@@ -1,4 +1,4 @@
-//! A place in a queue has one message forever, on all nodes.
+//! Checks that a queue position holds the same message on all nodes and at all times.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -7,13 +7,12 @@ use super::operation::Outcome;
 use super::view::{MessagePosition, Sighting, View};
 use super::{Checker, Finding};
 
-/// Whatever is seen at a (topic, queue, offset), in any replica and any delivery at any time, is the
-/// same message; and a message lies at the offset that its producer was told. Deleted topics are left
-/// out.
+/// Checks that all replicas and deliveries agree on the message at each topic, queue and offset,
+/// and that each message is stored at the offset in its send response. Deleted topics are excluded.
 pub fn check(view: &View<'_>) -> Finding {
     let mut judge = Judge::new(Checker::OneValue);
     let mut first: HashMap<MessagePosition<'_>, Sighting<'_>> = HashMap::new();
-    // Each other message once for a place, however often it is seen there.
+    // Each conflicting message is reported once per position, however often it is observed.
     let mut others: BTreeMap<(MessagePosition<'_>, &str, &str), Sighting<'_>> = BTreeMap::new();
     let mut seen_count = 0;
     for seen in view.sightings() {
@@ -34,12 +33,13 @@ pub fn check(view: &View<'_>) -> Finding {
     }
     judge_acknowledged(view, &mut judge);
     if first.is_empty() {
-        judge.unknown("no place of a message is known");
+        judge.unknown("no message has a known position");
     }
-    judge.finish(format!("{} places, seen {seen_count} times", first.len()))
+    judge.finish(format!("{} positions, {seen_count} observations", first.len()))
 }
 
-/// Whether both are the same message; a client may not tell the id.
+/// Returns whether two sightings are of the same message. An empty ID matches any ID, because some
+/// clients do not expose IDs.
 fn same(one: &Sighting<'_>, other: &Sighting<'_>) -> bool {
     let ids = [one.message_id, other.message_id];
     one.value == other.value && (ids[0] == ids[1] || ids.contains(&""))
@@ -57,7 +57,7 @@ fn judge_acknowledged(view: &View<'_>, judge: &mut Judge) {
         let Some((place, line)) = places.get(&(send.topic, send.value)) else { continue };
         if place.offset != told {
             let text =
-                format!("{} lies at {place}, its producer was told offset {told}", send.value);
+                format!("{} is stored at {place} but its send returned offset {told}", send.value);
             judge.violation(text, send.operation.lines().chain([*line]));
         }
     }
@@ -101,7 +101,7 @@ mod tests {
     fn a_message_lies_where_its_producer_was_told() {
         let mut history = History::new();
         history.sent_at("a", 4).stored("n1", 0, 5, "a");
-        let text = "a lies at topic t queue 0 offset 5, its producer was told offset 4";
+        let text = "a is stored at topic t queue 0 offset 5 but its send returned offset 4";
         assert_eq!(history.judged(OneValue).violations[0].text, text);
     }
 

@@ -1,20 +1,21 @@
-//! Puts the two lines of an operation together.
+//! Pairs the invocation and completion events of a history into operations.
 
 use std::collections::HashMap;
 use std::mem::discriminant;
 
 use crate::history::{Action, Event, Phase};
 
-/// How an operation ended.
+/// The outcome of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Ok,
     Fail,
-    /// It ended so, or never ended: it may take effect at any time after its begin, or never.
+    /// The operation completed as `unknown` or never completed. It may take effect at any time
+    /// after its invocation, or never.
     Unknown,
 }
 
-/// One operation of one process.
+/// An invocation and its completion, if any.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Operation<'a> {
     pub invoke: &'a Event,
@@ -34,25 +35,27 @@ impl<'a> Operation<'a> {
         self.invoke.time_ns
     }
 
-    /// When it had certainly taken effect. None: not known whether it did.
+    /// Returns the completion time if the operation definitely took effect.
     pub(crate) fn ok_ns(&self) -> Option<u64> {
         self.end.filter(|end| end.phase == Phase::Ok).map(|end| end.time_ns)
     }
 
-    /// The fullest account of it: that of its end, else of its begin.
+    /// Returns the action of the completion, which includes the response, or else of the
+    /// invocation.
     pub(super) fn action(&self) -> &'a Action {
         &self.end.unwrap_or(self.invoke).action
     }
 
-    /// Its lines.
+    /// Returns the indexes of the invocation and completion events.
     pub(super) fn lines(&self) -> impl Iterator<Item = u64> + use<> {
         [Some(self.invoke.index), self.end.map(|end| end.index)].into_iter().flatten()
     }
 }
 
-/// All operations in the order of their begins, and the lines that end what never began.
+/// Returns all operations in invocation order, and the indexes of completions that match no
+/// invocation.
 ///
-/// A process that restarts while an operation is open has given that one up: it stays unknown.
+/// If a process invokes an operation while another is pending, the earlier one remains unknown.
 pub(super) fn pair(events: &[Event]) -> (Vec<Operation<'_>>, Vec<u64>) {
     let (mut operations, mut stray) = (Vec::<Operation<'_>>::new(), Vec::new());
     let mut open: HashMap<u32, usize> = HashMap::new();

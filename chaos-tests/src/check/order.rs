@@ -1,7 +1,7 @@
-//! Queues keep the order of time.
+//! Checks that the offsets in each queue follow the real-time order of the sends.
 //!
-//! The server chooses a queue for each message, so only messages that happen to lie in the same queue
-//! can be compared: one that was acknowledged before the send of another began lies before it.
+//! The server chooses the queue of each message, so only messages that ended up in the same queue
+//! can be compared.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +10,16 @@ use super::view::{MessagePosition, Send, View};
 use super::{Checker, Finding};
 use crate::history::Kind;
 
-/// In each queue: if send A was acknowledged before send B began, A's offset is below B's. B's outcome
-/// does not matter once it is stored. Deleted topics are left out.
+/// Checks that, within each queue, A has a lower offset than B if send A was acknowledged before
+/// send B was invoked. The outcome of B is irrelevant once B is stored. Deleted topics are
+/// excluded.
 pub fn check(view: &View<'_>) -> Finding {
     let mut judge = Judge::new(Checker::Order);
     let queues = queues(view);
     let messages: usize = queues.values().map(Vec::len).sum();
     queues.values().for_each(|queue| judge_queue(queue, &mut judge));
     if messages == 0 {
-        judge.unknown("no sent message has a known place");
+        judge.unknown("no sent message has a known position");
     }
     judge.finish(format!("{messages} messages in {} queues", queues.len()))
 }
@@ -29,14 +30,14 @@ struct Placed<'v> {
     line: u64,
 }
 
-/// By topic and queue, each in the order of offsets.
+/// Returns the messages of each queue in offset order, keyed by topic and queue ID.
 fn queues<'v>(view: &'v View<'_>) -> BTreeMap<(&'v str, u32), Vec<Placed<'v>>> {
     let mut queues: BTreeMap<(&str, u32), Vec<Placed<'_>>> = BTreeMap::new();
-    // A delayed or half message comes into its queue later than its send, whenever that is.
+    // Delayed and half messages are appended to their queue at an unknown time after the send.
     let at_once = |send: &&Send<'_>| {
         matches!(send.kind, Kind::Normal | Kind::Fifo { .. } | Kind::Lite { .. })
     };
-    // A send that repeats another one, with its message id, is stored where that was.
+    // A retry with the same message ID is deduplicated, so only the first send counts.
     for send in view.messages.values().map(|message| &message.send).filter(at_once) {
         if let Some((place, line)) = view.places().get(&(send.topic, send.value)) {
             let queue = queues.entry((place.topic, place.queue_id)).or_default();
@@ -50,7 +51,7 @@ fn queues<'v>(view: &'v View<'_>) -> BTreeMap<(&'v str, u32), Vec<Placed<'v>>> {
 }
 
 fn judge_queue(queue: &[Placed<'_>], judge: &mut Judge) {
-    // Of all that lies behind: what was acknowledged first.
+    // The earliest acknowledged message among the messages at higher offsets.
     let mut first: Option<(u64, &Placed<'_>)> = None;
     for late in queue.iter().rev() {
         let began_ns = late.send.operation.invoke_ns();
@@ -72,7 +73,7 @@ fn sentence(early: &Placed<'_>, ok_ns: u64, late: &Placed<'_>) -> String {
     let (early_place, late_offset) = (early.place, late.place.offset);
     let (early, late) = (early.send.value, late.send.value);
     format!(
-        "{early} at {early_place}, acknowledged at {ok_ms} ms, lies behind {late} at offset \
+        "{early} at {early_place}, acknowledged at {ok_ms} ms, is stored after {late} at offset \
          {late_offset}, whose send began at {began_ms} ms"
     )
 }
@@ -96,8 +97,8 @@ mod tests {
         assert_eq!(finding.verdict, Verdict::Fail);
         assert_eq!(
             finding.violations[0].text,
-            "a at topic t queue 0 offset 1, acknowledged at 1 ms, lies behind b at offset 0, whose \
-             send began at 2 ms"
+            "a at topic t queue 0 offset 1, acknowledged at 1 ms, is stored after b at offset 0, \
+             whose send began at 2 ms"
         );
         assert_eq!(finding.violations[0].events, [0, 1, 2, 3, 5, 4]);
     }
@@ -124,7 +125,7 @@ mod tests {
         history.send_begins(1, "a").send_begins(2, "b").send_ok(1, "a", 1).send_ok(2, "b", 0);
         history.sent("c").send_begins(1, "d").send_unknown(1, "d").sent("e");
         history.stored("n1", 0, 0, "b").stored("n1", 0, 1, "a").stored("n1", 1, 0, "c");
-        // "d" took effect after its producer had given up on it.
+        // "d" took effect after its send had timed out.
         history.stored("n1", 1, 1, "e").stored("n1", 1, 2, "d");
         assert_eq!(history.judged(Order).verdict, Verdict::Pass);
     }

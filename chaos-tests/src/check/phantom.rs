@@ -1,4 +1,4 @@
-//! What is there was sent: no message comes from nowhere, or from a send that was refused.
+//! Checks that every observed message was sent, and that its send did not fail.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -7,8 +7,8 @@ use super::operation::Outcome;
 use super::view::{Send, View, dead_letters_of};
 use super::{Checker, Finding};
 
-/// Every value that a replica stored or a consumer received was sent to that topic, not before its
-/// send began, by a send that did not fail; and it has the id that its producer was told.
+/// Checks that every stored or delivered value has a send to that topic that was invoked earlier
+/// and did not fail, and that its message ID matches the send response.
 pub fn check(view: &View<'_>) -> Finding {
     let mut judge = Judge::new(Checker::Phantom);
     let sent = sent(view);
@@ -32,10 +32,10 @@ pub fn check(view: &View<'_>) -> Finding {
     if seen_count == 0 {
         judge.unknown("nothing was stored or received");
     }
-    judge.finish(format!("{seen_count} sightings of {} sent values", sent.len()))
+    judge.finish(format!("{seen_count} observations of {} sent values", sent.len()))
 }
 
-/// A value where it should only be if it was sent.
+/// A value that was stored or delivered, and therefore must have been sent.
 struct Observed<'a> {
     topic: &'a str,
     value: &'a str,
@@ -72,11 +72,11 @@ fn sent<'a, 'v>(view: &'v View<'a>) -> HashMap<&'a str, Vec<&'v Send<'a>>> {
     sent
 }
 
-/// Why it cannot be there.
+/// Returns the reason why an observed value is a phantom, or `None` if a send explains it.
 fn reason(sent: &HashMap<&str, Vec<&Send<'_>>>, seen: &Observed<'_>) -> Option<String> {
     let topic = seen.topic;
     let Some(sends) = sent.get(seen.value) else {
-        return Some(format!("is in topic {topic} and nobody sent it"));
+        return Some(format!("is in topic {topic} but was never sent"));
     };
     let begun = sends.iter().filter(|send| send.operation.invoke_ns() <= seen.time_ns);
     let begun: Vec<&&Send<'_>> = begun.collect();
@@ -85,14 +85,14 @@ fn reason(sent: &HashMap<&str, Vec<&Send<'_>>>, seen: &Observed<'_>) -> Option<S
     }
     let here = |send: &&&&Send<'_>| send.topic == topic || dead_letters_of(topic).is_some();
     let Some(first) = begun.iter().find(here) else {
-        return Some(format!("is in topic {topic} and was sent to {}", begun[0].topic));
+        return Some(format!("is in topic {topic} but was sent to {}", begun[0].topic));
     };
     if begun.iter().filter(here).all(|send| send.operation.outcome() == Outcome::Fail) {
-        return Some(format!("is in topic {topic} and its send failed"));
+        return Some(format!("is in topic {topic} but its send failed"));
     }
     let told = first.message_id.filter(|_| sends.len() == 1 && !seen.message_id.is_empty());
     let told = told.filter(|told| *told != seen.message_id)?;
-    Some(format!("has id {} in topic {topic}, its producer was told {told}", seen.message_id))
+    Some(format!("has ID {} in topic {topic} but its send returned {told}", seen.message_id))
 }
 
 #[cfg(test)]
@@ -105,8 +105,8 @@ mod tests {
         let mut history = History::new();
         history.sent("a").stored("n1", 0, 0, "x").stored("n2", 0, 0, "x");
         history.received("g", &[("y", 1)], 10);
-        let x = "x is in topic t and nobody sent it (2 times)";
-        assert_eq!(history.texts(Phantom), [x, "y is in topic t and nobody sent it"]);
+        let x = "x is in topic t but was never sent (2 times)";
+        assert_eq!(history.texts(Phantom), [x, "y is in topic t but was never sent"]);
         assert_eq!(history.judged(Phantom).violations[0].events, [2, 3]);
     }
 
@@ -116,7 +116,7 @@ mod tests {
         history.send_begins(1, "a").send_fails(1, "a").send_begins(1, "b").send_unknown(1, "b");
         history.send_begins(1, "c").stored("n1", 0, 0, "a").stored("n1", 0, 1, "b");
         history.stored("n1", 0, 2, "c");
-        assert_eq!(history.texts(Phantom), ["a is in topic t and its send failed"]);
+        assert_eq!(history.texts(Phantom), ["a is in topic t but its send failed"]);
     }
 
     #[test]
@@ -130,7 +130,7 @@ mod tests {
     fn a_message_stays_in_its_topic_or_becomes_a_dead_letter() {
         let mut history = History::new();
         history.sent("a").stored_in("%DLQ%g", "n1", 0, 0, "a").stored_in("other", "n1", 0, 0, "a");
-        assert_eq!(history.texts(Phantom), ["a is in topic other and was sent to t"]);
+        assert_eq!(history.texts(Phantom), ["a is in topic other but was sent to t"]);
     }
 
     #[test]
@@ -140,7 +140,7 @@ mod tests {
         if let crate::history::Action::Stored { message_id, .. } = &mut history.events[2].action {
             *message_id = "other".into();
         }
-        let text = "a has id other in topic t, its producer was told id-a";
+        let text = "a has ID other in topic t but its send returned id-a";
         assert_eq!(history.texts(Phantom), [text]);
     }
 }

@@ -1,9 +1,10 @@
-//! Clients that keep their own place in a queue see everything, once, in order, and find their place
-//! again.
+//! Checks that pull consumers read every message in order, and that their committed offsets
+//! persist.
 //!
-//! A pull without a filter brings what lies from the place it names on, without a hole. A place that was
-//! kept at the server (`update_offset`) is what the next question for it is told; one whose outcome is
-//! not known may count at any later time. Retention moves a place to the beginning of its queue, and no further.
+//! An unfiltered pull returns consecutive messages starting at the requested offset. An offset
+//! query returns the last offset committed with `update_offset`; a commit with an unknown outcome
+//! may take effect at any later time. Retention may advance a committed offset to the start of the
+//! queue, but no further.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +14,8 @@ use super::view::{MessagePosition, View};
 use super::{Checker, Finding};
 use crate::history::{Action, Delivery};
 
-/// Each pull has no hole; places that are kept come back; and in the end each queue was pulled from its beginning to its
-/// end.
+/// Checks that no pull has gaps, that offset queries return the committed offsets, and that every
+/// message in the final read of a pulled queue was pulled.
 pub fn check(view: &View<'_>) -> Finding {
     let mut judge = Judge::new(Checker::Pull);
     let mut readings: BTreeMap<Key<'_>, Reading<'_>> = BTreeMap::new();
@@ -51,12 +52,12 @@ pub fn check(view: &View<'_>) -> Finding {
         judge.unknown("nothing was pulled");
     }
     judge.finish(format!(
-        "{pulled} messages in {pulls} pulls of {} queues, {kept} places kept, {told} found again",
+        "{pulled} messages in {pulls} pulls of {} queues, {kept} offset commits, {told} queries",
         readings.len()
     ))
 }
 
-/// Group, topic and queue.
+/// The consumer group, topic and queue ID.
 type Key<'a> = (&'a str, &'a str, u32);
 
 struct Pull<'a> {
@@ -72,12 +73,12 @@ impl Pull<'_> {
         let expected = (self.from..).take(self.deliveries.len());
         let next = self.from + self.deliveries.len() as u64;
         if offsets.len() < self.deliveries.len() || !offsets.iter().copied().eq(expected) {
-            let text = format!("a pull from offset {} brought offsets {offsets:?}", self.from);
+            let text = format!("a pull from offset {} returned offsets {offsets:?}", self.from);
             judge.violation(text, self.operation.lines());
         } else if self.next != next {
             let (from, told) = (self.from, self.next);
             let text = format!(
-                "a pull from offset {from} that brought {} messages goes on at {told}",
+                "a pull from offset {from} returned {} messages and next offset {told}",
                 offsets.len()
             );
             judge.violation(text, self.operation.lines());
@@ -85,16 +86,17 @@ impl Pull<'_> {
     }
 }
 
-/// What one group did in one queue.
+/// The operations of one consumer group on one queue.
 #[derive(Default)]
 struct Reading<'a> {
     pulls: Vec<Pull<'a>>,
-    /// Places that were kept and asked for, in the order of their begins.
+    /// The offset commits and queries, in invocation order.
     places: Vec<&'a Operation<'a>>,
 }
 
 impl Reading<'_> {
-    /// One client at a time keeps the place of a queue, so its operations have an order.
+    /// Checks offset queries against earlier commits. Only one client at a time owns a queue, so
+    /// these operations are totally ordered.
     fn judge_places(&self, (group, topic, queue_id): &Key<'_>, view: &View<'_>, judge: &mut Judge) {
         let is_trimmed_to = |offset: Option<u64>, asked: &Operation<'_>| {
             let end = asked.lines().max().unwrap_or(0);
@@ -112,7 +114,7 @@ impl Reading<'_> {
                 }
                 (Action::UpdateOffset { offset, .. }, Outcome::Unknown) => possible.push(*offset),
                 (Action::GetOffset { offset, .. }, Outcome::Ok) => {
-                    // A group that left a place in one queue stands at the beginning of the others.
+                    // Once a group has committed an offset in one queue, its other queues report 0.
                     let at_begin = certain.0.is_none() && *offset == Some(0);
                     let may_be = offset.is_some_and(|offset| possible.contains(&offset));
                     let is_overtaken = *offset > certain.0 && is_trimmed_to(*offset, operation);
@@ -121,8 +123,8 @@ impl Reading<'_> {
                             offset.map_or_else(|| "none".to_owned(), |offset| offset.to_string())
                         };
                         let text = format!(
-                            "group {group}, topic {topic} queue {queue_id}: the offset is {}, and {} \
-                             was kept",
+                            "group {group}, topic {topic} queue {queue_id}: the offset is {} but \
+                             {} was committed",
                             name(*offset),
                             name(certain.0)
                         );
@@ -136,7 +138,7 @@ impl Reading<'_> {
         }
     }
 
-    /// What is in the queue in the end was pulled.
+    /// Checks that every message in the final read of the queue was pulled.
     fn judge_whole(&self, (group, topic, queue_id): &Key<'_>, view: &View<'_>, judge: &mut Judge) {
         let Some(drained) = view.drained() else { return };
         let in_queue =
@@ -162,8 +164,8 @@ impl Reading<'_> {
         if let (Some(first), Some(last)) = (missed.first(), missed.last()) {
             let (count, first, last) = (missed.len(), *first, last.0);
             let text = format!(
-                "group {group}, topic {topic} queue {queue_id}: {count} messages were never pulled, \
-                 from offset {} to {last}",
+                "group {group}, topic {topic} queue {queue_id}: {count} messages were never \
+                 pulled, from offset {} to {last}",
                 first.0
             );
             judge.violation(text, [first.1]);
@@ -185,9 +187,9 @@ mod tests {
         history.pulled(5, &[("c", 6)], 7).pulled(7, &[("d", 7), ("d", 7)], 9);
         history.pulled(9, &[("e", 9)], 11);
         let texts = history.texts(Pull);
-        assert_eq!(texts[0], "a pull from offset 5 brought offsets [6]");
-        assert_eq!(texts[1], "a pull from offset 7 brought offsets [7, 7]");
-        assert_eq!(texts[2], "a pull from offset 9 that brought 1 messages goes on at 11");
+        assert_eq!(texts[0], "a pull from offset 5 returned offsets [6]");
+        assert_eq!(texts[1], "a pull from offset 7 returned offsets [7, 7]");
+        assert_eq!(texts[2], "a pull from offset 9 returned 1 messages and next offset 11");
     }
 
     #[test]
@@ -201,7 +203,7 @@ mod tests {
         let who = "group g, topic t queue 0: the offset is";
         assert_eq!(
             history.texts(Pull),
-            [format!("{who} 12, and 9 was kept"), format!("{who} none, and 20 was kept"),]
+            [format!("{who} 12 but 9 was committed"), format!("{who} none but 20 was committed"),]
         );
     }
 
@@ -211,7 +213,7 @@ mod tests {
         history.kept_offset(Phase::Ok, 5).trimmed(8).got_offset(Some(8));
         assert_eq!(history.texts(Pull), [""; 0]);
         history.got_offset(Some(9)).trimmed(20).got_offset(Some(3));
-        assert_eq!(history.texts(Pull).len(), 2, "not beyond it, and not back");
+        assert_eq!(history.texts(Pull).len(), 2, "the offset must not pass min_offset or decrease");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Replicas that applied the same log have the same state.
+//! Checks that replicas that applied the same log have the same state.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -6,16 +6,18 @@ use super::judge::Judge;
 use super::view::{Status, View};
 use super::{Checker, Expectations, Finding};
 
-/// At any time, nodes at the same applied index have the same state hash; after the mark `drained`
-/// there is an index at which every replica was seen. Index 0 is passed over: it stands for a node that
-/// applied nothing as well as for one that applied the first entry.
+/// Checks that nodes at the same applied index have the same state hash, and that all replicas were
+/// observed at a common index after the `drained` mark.
+///
+/// Hashes at index 0 are not compared, because a node reports 0 both before and after applying the
+/// first entry.
 pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
     let mut judge = Judge::new(Checker::Replicas);
     let indexes = judge_hashes(view, &mut judge);
     let replicas = view.replicas(&expect.replicas);
     let looked_at = format!("{} replicas, {indexes} applied indexes seen twice", replicas.len());
     let Some(drained) = view.mark("drained") else {
-        judge.unknown("there is no mark `drained`");
+        judge.unknown("the history has no `drained` mark");
         return judge.finish(looked_at);
     };
     let mut seen: BTreeMap<&str, BTreeSet<u64>> = BTreeMap::new();
@@ -25,7 +27,7 @@ pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
         }
     }
     for node in replicas.iter().filter(|node| !seen.contains_key(*node)) {
-        judge.unknown(format!("{node} told no status after the drain"));
+        judge.unknown(format!("{node} reported no status after the drain"));
     }
     if replicas.len() < 2 {
         judge.unknown("fewer than two replicas were seen");
@@ -40,7 +42,8 @@ pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
     judge.finish(looked_at)
 }
 
-/// Returns how many indexes were seen more than once.
+/// Reports state hashes that differ at the same applied index. Returns the number of indexes that
+/// were observed more than once.
 fn judge_hashes(view: &View<'_>, judge: &mut Judge) -> usize {
     struct First<'v> {
         status: &'v Status<'v>,
@@ -120,6 +123,6 @@ mod tests {
         assert_eq!(history.judged(Replicas).verdict, Verdict::Unknown);
         history.mark("drained").status("n1", "leader", 2, 3, 3);
         let finding = history.judged(Replicas);
-        assert!(finding.note.ends_with("n2 told no status after the drain"), "{}", finding.note);
+        assert!(finding.note.ends_with("n2 reported no status after the drain"), "{}", finding.note);
     }
 }

@@ -1,4 +1,4 @@
-//! How long after a fault sends are still answered more slowly than before it.
+//! Checks that the send latency returns to its baseline soon after a fault.
 
 use super::Expectations;
 use super::judge::{Judge, ms};
@@ -6,14 +6,14 @@ use super::operation::Outcome;
 use super::view::View;
 use super::window::Window;
 
-/// Latencies are those of sends begun in a time of this length.
+/// The length of the sliding window over which latency is measured, by invocation time.
 const OVER_NS: u64 = 1_000_000_000;
-/// As quickly as before: nine of ten within three times what nine of ten took before, and this.
+/// Latency has recovered when its p90 is at most three times the baseline p90 plus this margin.
 const SLACK_NS: u64 = 50_000_000;
-/// Fewer sends before the fault do not tell what is usual.
+/// The minimum number of sends before the first fault for a meaningful baseline.
 const USUAL_MIN: usize = 100;
 
-/// Compares the time it takes with the limit that a drill gives, if it gives one.
+/// Reports a violation if latency does not recover within the drill's limit, if it has one.
 pub(super) fn judge(
     view: &View<'_>,
     window: &Window<'_>,
@@ -26,7 +26,7 @@ pub(super) fn judge(
     let first_ns = view.windows.first().map_or(0, |first| first.begin.time_ns);
     let usual = sends.begun(0, first_ns);
     if usual.len() < USUAL_MIN {
-        judge.unknown(format!("{title}: too few sends before it tell how quick they usually are"));
+        judge.unknown(format!("{title}: too few earlier sends for a latency baseline"));
         return;
     }
     let bound_ns = 3 * nine_of_ten(usual) + SLACK_NS;
@@ -39,13 +39,14 @@ pub(super) fn judge(
     if !(end_ns..=last_ns).step_by(OVER_NS as usize / 4).any(is_quick) {
         let bound_ms = ms(bound_ns);
         let text = format!(
-            "{title}: {limit_ms} ms after its end nine of ten sends still took more than {bound_ms} ms"
+            "{title}: p90 send latency still exceeded {bound_ms} ms, {limit_ms} ms after the fault"
         );
         judge.violation(text, window.lines());
     }
 }
 
-/// Begin and latency of every send that was acknowledged or given up, by begin.
+/// The invocation time and latency of each send that completed as `ok` or `unknown`, sorted by
+/// invocation time.
 struct Sends(Vec<(u64, u64)>);
 
 impl Sends {
@@ -66,7 +67,7 @@ impl Sends {
     }
 }
 
-/// The latency that nine of ten do not exceed.
+/// Returns the 90th percentile of the latencies.
 fn nine_of_ten(sends: &[(u64, u64)]) -> u64 {
     let mut latencies: Vec<u64> = sends.iter().map(|(_, latency_ns)| *latency_ns).collect();
     latencies.sort_unstable();
@@ -80,8 +81,8 @@ mod tests {
     use super::super::fixture::History;
     use super::*;
 
-    /// One send after the other; each takes 5 ms before the fault of 1 s, and from its end on `slow_ms` for
-    /// two seconds.
+    /// Returns the verdict for sequential sends around a 1 s fault. Each send takes 5 ms, except
+    /// for the two seconds after the fault, when it takes `slow_ms`.
     fn verdict(slow_ms: u64, limit_ms: u64) -> Verdict {
         let mut history = History::new();
         let mut number = 0;

@@ -1,9 +1,11 @@
-//! Each transaction ends once: one that was rolled back, or about which nobody decided, never shows.
+//! Checks that each transaction has one outcome, and that a rolled-back or undecided message never
+//! becomes visible.
 //!
-//! Not here: whether what was committed is delivered (`lost`), and lies in one place (`duplicate`).
+//! A decision is an `end_transaction` operation, which a producer sends either unprompted or in
+//! response to a transaction check. A decision with an unknown outcome may have taken effect.
 //!
-//! Decisions are `end_transaction` operations, which producers send unprompted or when a broker asks. One
-//! whose outcome nobody knows may have counted.
+//! The `lost` checker verifies that committed messages are delivered, and the `duplicate` checker
+//! that they are stored once.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -13,9 +15,13 @@ use super::view::{Message, Send, View};
 use super::{Checker, Expectations, Finding};
 use crate::history::{Action, Kind};
 
-/// A half message shows only after somebody may have committed it; no transaction is acknowledged both as
-/// committed and as rolled back; a repeated decision is acknowledged again; brokers do not ask a producer
-/// before the time that the message gives it; and in the end nothing is undecided.
+/// Checks the following:
+///
+/// - A half message is visible only after a commit that may have taken effect.
+/// - No transaction has both an acknowledged commit and an acknowledged rollback.
+/// - Repeating an acknowledged decision is not rejected.
+/// - No transaction check is sent before the message's recovery time has elapsed.
+/// - No transaction is undecided after the drain.
 pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
     let mut judge = Judge::new(Checker::Transactions);
     let transactions = transactions(view);
@@ -33,23 +39,23 @@ pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
     judge_undecided(view, &mut judge);
     let checks: usize = transactions.values().map(|one| one.checks_ns.len()).sum();
     if committed == 0 || rolled_back == 0 {
-        judge.unknown("not both a commit and a rollback were acknowledged");
+        judge.unknown("an acknowledged commit and an acknowledged rollback are both required");
     }
     judge.finish(format!(
-        "{} transactions: {committed} committed, {rolled_back} rolled back, {silent} never decided; \
-         {checks} checks",
+        "{} transactions: {committed} committed, {rolled_back} rolled back, \
+         {silent} never decided; {checks} checks",
         transactions.len()
     ))
 }
 
-/// One transaction.
+/// The events that concern one half message.
 struct Transaction<'v> {
     send: &'v Send<'v>,
-    /// Decisions about it, in the order of their begins.
+    /// The commits and rollbacks, in invocation order.
     ends: &'v [Operation<'v>],
-    /// When producers were asked, and the line.
+    /// The time and event index of each transaction check.
     checks_ns: Vec<(u64, u64)>,
-    /// Where it was seen first: the time, the line.
+    /// The time and event index at which the message was first seen stored or delivered.
     shown: Option<(u64, u64)>,
 }
 
@@ -94,7 +100,7 @@ fn is_refused(operation: &Operation<'_>) -> bool {
 }
 
 impl<'v> Transaction<'v> {
-    /// Acknowledged decisions of this kind.
+    /// Returns the acknowledged commits if `commit` is true, or else the acknowledged rollbacks.
     fn ok(&self, commit: bool) -> impl Iterator<Item = &'v Operation<'v>> {
         let ends = self.ends.iter();
         ends.filter(move |end| end.outcome() == Outcome::Ok && commits(end) == commit)
@@ -110,8 +116,8 @@ impl<'v> Transaction<'v> {
         }
         let text = match (self.ok(false).next(), self.ends.iter().any(commits)) {
             (Some(_), _) => format!("{who} was delivered although it was rolled back"),
-            (None, true) => format!("{who} was delivered before anybody could commit it"),
-            (None, false) => format!("{who} was delivered and nobody committed it"),
+            (None, true) => format!("{who} was delivered before any commit could take effect"),
+            (None, false) => format!("{who} was delivered but never committed"),
         };
         let ends = self.ends.iter().flat_map(|end| end.lines());
         judge.violation(text, self.send.operation.lines().chain(ends).chain([line]));
@@ -119,7 +125,7 @@ impl<'v> Transaction<'v> {
 
     fn judge_ends(&self, who: &str, judge: &mut Judge) {
         if let (Some(commit), Some(rollback)) = (self.ok(true).next(), self.ok(false).next()) {
-            let text = format!("{who} was told that it is committed and that it is rolled back");
+            let text = format!("{who} was acknowledged as both committed and rolled back");
             judge.violation(text, commit.lines().chain(rollback.lines()));
         }
         for again in self.ends.iter().filter(|end| is_refused(end)) {
@@ -128,7 +134,7 @@ impl<'v> Transaction<'v> {
                 done.find(|done| done.ok_ns().is_some_and(|ok_ns| ok_ns < again.invoke_ns()));
             if let Some(before) = before {
                 let what = if commits(again) { "commit" } else { "rollback" };
-                let text = format!("{who}: a repeated {what} was refused");
+                let text = format!("{who}: a repeated {what} was rejected");
                 judge.violation(text, before.lines().chain(again.lines()));
             }
         }
@@ -144,13 +150,13 @@ impl<'v> Transaction<'v> {
             .saturating_add(recovery_ms.saturating_mul(1_000_000))
             .saturating_sub(slack_ns);
         if let Some((_, line)) = self.checks_ns.iter().find(|(time_ns, _)| *time_ns < earliest_ns) {
-            let text = format!("{who}: its producer was asked before the {recovery_ms} ms it has");
+            let text = format!("{who} was checked before its recovery time of {recovery_ms} ms");
             judge.violation(text, self.send.operation.lines().chain([*line]));
         }
     }
 }
 
-/// The last word on each topic, after the drain.
+/// Reports each topic whose last `undecided` event after the drain has a nonzero count.
 fn judge_undecided(view: &View<'_>, judge: &mut Judge) {
     let Some(drained) = view.drained() else { return };
     let mut last: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
@@ -160,10 +166,10 @@ fn judge_undecided(view: &View<'_>, judge: &mut Judge) {
         }
     }
     if last.is_empty() {
-        judge.unknown("nobody asked what is undecided in the end");
+        judge.unknown("the number of undecided transactions was not read after the drain");
     }
     for (topic, (count, line)) in last.into_iter().filter(|(_, (count, _))| *count > 0) {
-        let text = format!("topic {topic}: {count} half messages are undecided in the end");
+        let text = format!("topic {topic}: {count} half messages are undecided after the drain");
         judge.violation(text, [line]);
     }
 }
@@ -180,12 +186,12 @@ mod tests {
         history.sent_half("a").received("g", &[("a", 1)], 10);
         assert_eq!(
             history.texts(Transactions),
-            ["a of topic t was delivered and nobody committed it"]
+            ["a of topic t was delivered but never committed"]
         );
         history.ended("a", true);
         assert_eq!(
             history.texts(Transactions),
-            ["a of topic t was delivered before anybody could commit it"]
+            ["a of topic t was delivered before any commit could take effect"]
         );
         let mut history = History::new();
         history.sent_half("a").stored("n1", 0, 0, "a");
@@ -215,11 +221,11 @@ mod tests {
     fn a_transaction_ends_one_way_and_says_so_again() {
         let mut history = History::new();
         history.sent_half("a").ended("a", true).ended("a", false);
-        let text = "a of topic t was told that it is committed and that it is rolled back";
+        let text = "a of topic t was acknowledged as both committed and rolled back";
         assert_eq!(history.texts(Transactions), [text]);
         let mut history = History::new();
         history.sent_half("a").ended("a", true).end_transaction(Phase::Fail, "a", true);
-        assert_eq!(history.texts(Transactions), ["a of topic t: a repeated commit was refused"]);
+        assert_eq!(history.texts(Transactions), ["a of topic t: a repeated commit was rejected"]);
         let mut history = History::new();
         history.sent_half("a").ended("a", false).ended("a", false);
         history.end_transaction(Phase::Fail, "a", true);
@@ -232,7 +238,7 @@ mod tests {
         history.sent_half("a").at(900).checked("a");
         assert_eq!(
             history.texts(Transactions),
-            ["a of topic t: its producer was asked before the 1000 ms it has"]
+            ["a of topic t was checked before its recovery time of 1000 ms"]
         );
         let mut history = History::new();
         history.sent_half("a").at(1_000).checked("a");
@@ -245,7 +251,7 @@ mod tests {
         history.sent_half("a").undecided(1).mark("drained").undecided(1).mark("end");
         assert_eq!(
             history.texts(Transactions),
-            ["topic t: 1 half messages are undecided in the end"]
+            ["topic t: 1 half messages are undecided after the drain"]
         );
     }
 }

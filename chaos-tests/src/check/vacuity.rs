@@ -1,21 +1,23 @@
-//! Enough happened: a run in which nothing went on during the faults, or whose faults had no effect,
-//! proves nothing.
+//! Checks that a run is conclusive. A run proves nothing if its faults had no effect or no workload
+//! ran during them.
 
 use super::judge::Judge;
 use super::operation::Outcome;
 use super::view::View;
 use super::{Checker, Expectations, Finding};
 
-/// Every fault ended, had an effect and met enough acknowledged sends; there were enough faults; the
-/// drain was complete and nothing broke after it; every line has its place. Never fails: what lacks
-/// makes it unknown.
+/// Checks that there were enough faults; that each fault ended, had an effect and overlapped enough
+/// acknowledged sends; that the drain completed undisturbed; and that every end event has a
+/// matching start.
+///
+/// This checker never fails. An unmet condition makes its verdict unknown.
 pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
     let mut judge = Judge::new(Checker::Vacuity);
     let (begins, ends) = times_of_ok_sends(view);
     for window in &view.windows {
         let title = window.title();
         let until_ns = window.end.map_or(u64::MAX, |end| end.time_ns);
-        // Under way at some time during the fault: many are acknowledged when it is over.
+        // Count the sends that overlap the fault, because many are acknowledged only after it ends.
         let begun = begins.partition_point(|begin| *begin <= until_ns);
         let over = ends.partition_point(|end| *end < window.begin.time_ns);
         let met = begun.saturating_sub(over) as u64;
@@ -27,22 +29,22 @@ pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
         if met < expect.ok_sends_per_fault_min {
             let min = expect.ok_sends_per_fault_min;
             judge.unknown(format!(
-                "{title} met {met} acknowledged sends, at least {min} are needed"
+                "{title} overlapped {met} acknowledged sends, at least {min} are required"
             ));
         }
     }
     let (faults, min) = (view.windows.len(), expect.faults_min);
     if faults < min {
-        judge.unknown(format!("faults made: {faults}, needed: at least {min}"));
+        judge.unknown(format!("faults injected: {faults}, required: at least {min}"));
     }
     judge_drain(view, &mut judge);
     if !view.stray.is_empty() {
-        judge.unknown(format!("lines that end what never began: {}", view.stray.len()));
+        judge.unknown(format!("end events without a matching start: {}", view.stray.len()));
     }
     judge.finish(format!("faults: {faults}, acknowledged sends: {}", ends.len()))
 }
 
-/// When the acknowledged sends began, and when they ended, each in order.
+/// Returns the invocation times and the completion times of the acknowledged sends, each sorted.
 fn times_of_ok_sends(view: &View<'_>) -> (Vec<u64>, Vec<u64>) {
     let ok = view.sends.iter().map(|send| &send.operation);
     let ok = ok.filter(|operation| operation.outcome() == Outcome::Ok);
@@ -55,7 +57,7 @@ fn times_of_ok_sends(view: &View<'_>) -> (Vec<u64>, Vec<u64>) {
 
 fn judge_drain(view: &View<'_>, judge: &mut Judge) {
     let Some(drained) = view.drained() else {
-        judge.unknown("the drain was not complete: no mark `drained` and after it `end`");
+        judge.unknown("the drain was not complete: no `drained` mark followed by `end`");
         return;
     };
     let over =
@@ -99,7 +101,7 @@ mod tests {
     fn a_fault_that_met_no_load_proves_nothing() {
         let expect = Expectations { ok_sends_per_fault_min: 3, ..Expectations::default() };
         let note = note(&one_fault(true, 2), &expect);
-        let reason = "kill of n1 met 2 acknowledged sends, at least 3 are needed";
+        let reason = "kill of n1 overlapped 2 acknowledged sends, at least 3 are required";
         assert!(note.ends_with(reason), "{note}");
     }
 

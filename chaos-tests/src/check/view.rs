@@ -1,4 +1,4 @@
-//! A history sorted by what happened.
+//! An index of a history, shared by all checkers.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -9,26 +9,27 @@ use super::operation::{Operation, Outcome, pair};
 use super::window::{Window, windows};
 use crate::history::{Action, Delivery, Event, Kind};
 
-/// What the checkers look at, borrowed from a history. Built once for all of them.
+/// The operations and observations of a history, grouped by type. It is built once for all
+/// checkers.
 pub struct View<'a> {
     pub(super) events: &'a [Event],
-    /// In the order of their begins.
+    /// All operations, in invocation order.
     pub(super) operations: Vec<Operation<'a>>,
-    /// Lines that end what never began.
+    /// The indexes of completions and fault ends that have no matching start event.
     pub(super) stray: Vec<u64>,
     pub(crate) sends: Vec<Send<'a>>,
-    /// What happened to each message that was sent, by topic and value.
+    /// The sent messages, keyed by topic and value.
     pub(super) messages: HashMap<(&'a str, &'a str), Message<'a>>,
     places: Places<'a>,
     pub(crate) receives: Vec<Receive<'a>>,
     pub(super) chains: BTreeMap<Key<'a>, Chain<'a>>,
     pub(super) admins: Vec<Admin<'a>>,
     pub(super) stored: Vec<Stored<'a>>,
-    /// The line that first shows each dead letter in a replica, by group and value.
+    /// The index of the first `stored` event of each dead letter, keyed by group and value.
     pub(super) dead_letters: HashMap<(&'a str, &'a str), u64>,
     pub(super) statuses: Vec<Status<'a>>,
     pub(crate) windows: Vec<Window<'a>>,
-    /// Nodes that showed anything they hold.
+    /// The nodes that have a `stored` or `status` event.
     replicas: BTreeSet<&'a str>,
     deleted_topics: HashSet<&'a str>,
     deleted_groups: HashSet<&'a str>,
@@ -44,15 +45,15 @@ pub(crate) struct Send<'a> {
     pub operation: Operation<'a>,
 }
 
-/// One message, however often its send was repeated.
+/// One message, which may have been sent several times because of retries.
 pub(super) struct Message<'a> {
-    /// The send that began first.
+    /// The first send that was invoked.
     pub send: Send<'a>,
-    /// When any of its sends was first acknowledged.
+    /// The time of the earliest acknowledgement of any of the sends.
     pub ok_ns: Option<u64>,
-    /// In the order of their begins.
+    /// The recalls of the message, in invocation order.
     pub recalls: Vec<Operation<'a>>,
-    /// Commits and rollbacks of its transaction, in the order of their begins.
+    /// The commits and rollbacks of the message's transaction, in invocation order.
     pub ends: Vec<Operation<'a>>,
 }
 
@@ -91,7 +92,7 @@ pub(super) struct Status<'a> {
     pub event: &'a Event,
 }
 
-/// Where a message lies.
+/// The topic, queue and offset of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) struct MessagePosition<'a> {
     pub topic: &'a str,
@@ -106,21 +107,21 @@ impl std::fmt::Display for MessagePosition<'_> {
     }
 }
 
-/// Where each value of each topic lies, and the line that first shows it.
+/// The position of each message and the index of an event that shows it, keyed by topic and value.
 pub(super) type Places<'a> = HashMap<(&'a str, &'a str), (MessagePosition<'a>, u64)>;
 
-/// A value seen at a place: in a replica, or in a delivery that tells it.
+/// A message observed at a known position, either on a replica or in a delivery.
 pub(super) struct Sighting<'a> {
     pub place: MessagePosition<'a>,
     pub value: &'a str,
     pub message_id: &'a str,
-    /// The replica, or none for a delivery.
+    /// The node of the replica, or `None` for a delivery.
     pub node: Option<&'a str>,
     pub line: u64,
 }
 
 impl<'a> View<'a> {
-    /// Looks through the whole history once.
+    /// Indexes the events of a history.
     pub fn new(events: &'a [Event]) -> Self {
         let (operations, mut stray) = pair(events);
         let (windows, stray_faults) = windows(events);
@@ -215,7 +216,8 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Nodes whose copies count, sorted: `expected`, or when that is empty all that were seen.
+    /// Returns the nodes whose replicas are checked, sorted: `expected`, or all observed nodes if
+    /// `expected` is empty.
     pub(super) fn replicas<'b>(&'b self, expected: &'b BTreeSet<String>) -> Vec<&'b str> {
         if expected.is_empty() {
             self.replicas.iter().copied().collect()
@@ -224,19 +226,20 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Whether the topic may have been deleted at any time: then its messages may rightly be gone,
-    /// and another topic of that name begins at offset 0.
+    /// Returns whether the topic may have been deleted at any point. If so, its messages may
+    /// legitimately be missing, and a re-created topic restarts at offset 0.
     pub(super) fn is_topic_deleted(&self, topic: &str) -> bool {
         self.deleted_topics.contains(topic)
     }
 
-    /// See [`View::is_topic_deleted`]: the group's progress may legitimately reset.
+    /// Returns whether the consumer group may have been deleted at any point. If so, its progress
+    /// may legitimately reset.
     pub(super) fn is_group_deleted(&self, group: &str) -> bool {
         self.deleted_groups.contains(group)
     }
 
-    /// How consumer groups were made: name, most attempts, and whether it keeps the order. Deleted
-    /// groups are left out.
+    /// Returns the name, the maximum number of delivery attempts and the FIFO flag of each consumer
+    /// group that was not deleted.
     pub(super) fn groups(&self) -> impl Iterator<Item = (&'a str, u32, bool)> + '_ {
         let groups = self.events.iter().filter_map(|event| match &event.action {
             Action::Group { group, max_attempts, fifo } => {
@@ -247,21 +250,21 @@ impl<'a> View<'a> {
         groups.filter(|(group, ..)| !self.is_group_deleted(group))
     }
 
-    /// The last line that marks this part of the run.
+    /// Returns the last mark event with this name.
     pub(super) fn mark(&self, wanted: &str) -> Option<&'a Event> {
         let is = |event: &&Event| matches!(&event.action, Action::Mark { what } if what == wanted);
         self.events.iter().rev().find(is)
     }
 
-    /// The line from which on everything was received and the final reading is, if the run came to
-    /// its end after it.
+    /// Returns the `drained` mark if an `end` mark follows it. At that mark, all messages have been
+    /// consumed and the final read starts.
     pub(super) fn drained(&self) -> Option<&'a Event> {
         let (drained, end) = (self.mark("drained")?, self.mark("end")?);
         (drained.time_ns <= end.time_ns && drained.index < end.index).then_some(drained)
     }
 
-    /// Every value seen at a known place, in the order of lines for each kind. Deleted topics are
-    /// left out: their offsets restart.
+    /// Returns every observation of a message at a known position: first on replicas, then in
+    /// receives, then in pulls. Deleted topics are excluded, because their offsets restart.
     pub(super) fn sightings(&self) -> impl Iterator<Item = Sighting<'a>> + '_ {
         let stored = self.stored.iter().map(|one| Sighting {
             place: one.place,
@@ -336,7 +339,7 @@ fn places<'a>(sightings: impl Iterator<Item = Sighting<'a>>) -> Places<'a> {
     places
 }
 
-/// The group that gave up on what lies in this topic, if it is one for that.
+/// Returns the consumer group that owns `topic` if it is a dead-letter topic.
 pub(super) fn dead_letters_of(topic: &str) -> Option<&str> {
     topic.strip_prefix(DEAD_LETTER_PREFIX)
 }

@@ -1,20 +1,20 @@
-//! When faults lasted, and what they do to a node.
+//! Fault windows: the intervals in which faults were active, and their possible effects on nodes.
 
 use serde_json::Value;
 
 use crate::history::{Action, Event, Stage};
 
-/// How much later than the deed the line that a fault began may be written: its targets are known
-/// only afterwards.
+/// The maximum delay between injecting a fault and recording its begin event. The event is written
+/// afterwards, because only then are the targets known.
 const LATE_NS: u64 = 10_000_000_000;
 
-/// After a fault the cluster is given time to get going: calls may still be on their way to a leader that is gone.
+/// The grace period after a fault, during which requests may still be in flight to a failed leader.
 pub(super) const SETTLING_NS: u64 = 5_000_000_000;
 
-/// The parameter of a fault that takes away everything some of its targets had on disk: their names.
+/// The fault parameter that lists the targets whose disks were wiped.
 const EMPTIED: &str = "emptied";
 
-/// One fault from begin to end.
+/// One fault, from its begin event to its end event.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Window<'a> {
     pub name: &'a str,
@@ -27,7 +27,7 @@ pub(crate) struct Window<'a> {
 }
 
 impl Window<'_> {
-    /// Its name and targets, for sentences.
+    /// Returns the name and targets of the fault, for use in messages.
     pub(super) fn title(&self) -> String {
         match self.targets {
             [] => self.name.to_owned(),
@@ -35,17 +35,17 @@ impl Window<'_> {
         }
     }
 
-    /// Its lines.
+    /// Returns the indexes of the begin and end events.
     pub(super) fn lines(&self) -> impl Iterator<Item = u64> + use<> {
         [Some(self.begin.index), self.end.map(|end| end.index)].into_iter().flatten()
     }
 
-    /// Whether it struck `node` at any time between two observations, not counting the first moment.
+    /// Returns whether the fault may have affected `node` after `from_ns` and up to `until_ns`.
     fn touches(&self, node: &str, from_ns: u64, until_ns: u64) -> bool {
         self.targets.iter().any(|target| target == node) && self.overlaps(from_ns, until_ns)
     }
 
-    /// Whether it gave `node` a new disk.
+    /// Returns whether the fault wiped the disk of `node`.
     fn empties(&self, node: &str) -> bool {
         let names = self.parameters.get(EMPTIED).and_then(Value::as_array);
         names.into_iter().flatten().any(|name| name.as_str() == Some(node))
@@ -58,10 +58,10 @@ impl Window<'_> {
     }
 }
 
-/// All faults in the order of their begins, and the lines that end what never began.
+/// Returns all faults in start order, and the indexes of end events that match no begin event.
 pub(super) fn windows(events: &[Event]) -> (Vec<Window<'_>>, Vec<u64>) {
     let (mut windows, mut stray) = (Vec::<Window<'_>>::new(), Vec::new());
-    // Few are open at a time, so that looking through them is cheap.
+    // Few faults are active at a time, so a linear search is cheap.
     let mut open: Vec<usize> = Vec::new();
     for event in events {
         let Action::Fault { name, targets, stage, bit, evidence, parameters } = &event.action
@@ -89,8 +89,8 @@ pub(super) fn windows(events: &[Event]) -> (Vec<Window<'_>>, Vec<u64>) {
     (windows, stray)
 }
 
-/// Whether the process of `node` may have restarted between two observations: any fault may do
-/// that.
+/// Returns whether `node` may have restarted within the interval. Any fault may restart its
+/// targets.
 pub(super) fn may_have_restarted(
     windows: &[Window<'_>],
     node: &str,
@@ -99,13 +99,13 @@ pub(super) fn may_have_restarted(
     windows.iter().any(|window| window.touches(node, from_ns, until_ns))
 }
 
-/// Whether nothing was broken between two moments, nor for `settling_ns` before them.
+/// Returns whether no fault was active within the interval or in the `settling_ns` before it.
 pub(super) fn is_calm(windows: &[Window<'_>], between: (u64, u64), settling_ns: u64) -> bool {
     calm_after(windows, between, settling_ns).is_none()
 }
 
-/// When all is calm again after what was broken between two moments or, less than `settling_ns`, before
-/// them. None: nothing was.
+/// Returns the time at which the faults that overlap the interval have all ended, or `None` if no
+/// fault overlaps it. Each fault is extended by `settling_ns`.
 pub(super) fn calm_after(
     windows: &[Window<'_>],
     (from_ns, until_ns): (u64, u64),
@@ -118,7 +118,7 @@ pub(super) fn calm_after(
     broken.map(end_ns).filter(|end_ns| *end_ns > from_ns).max()
 }
 
-/// Whether `node` may have lost its disk between two observations.
+/// Returns whether the disk of `node` may have been wiped within the interval.
 pub(super) fn may_be_emptied(
     windows: &[Window<'_>],
     node: &str,

@@ -1,7 +1,7 @@
-//! Compiles the C files under `shim/`, once for each content, into Cargo's target directory.
+//! Compiles the C files under `shim/` into Cargo's target directory, cached by content hash.
 //!
-//! C, because both do what Rust does in unsafe code only: intercept functions of the C
-//! library, and issue ioctls.
+//! Both are written in C because Rust would need unsafe code to intercept libc functions and to
+//! issue ioctls.
 
 use std::ffi::OsString;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -16,16 +16,16 @@ use crate::{owner, paths};
 
 const COMPILE_LIMIT: Duration = Duration::from_secs(60);
 
-/// What is compiled from one file.
+/// A library or program that is compiled from one C file.
 pub(super) struct Product {
     name: &'static str,
     source: &'static str,
     flags: &'static [&'static str],
-    /// Where it is, or why it could not be compiled.
+    /// The cached path of the output, or the build error.
     built: OnceLock<Result<PathBuf, String>>,
 }
 
-/// The library for `LD_PRELOAD`.
+/// The fault injection library that is loaded with `LD_PRELOAD`.
 pub(super) static SHIM: Product = Product {
     name: "shim.so",
     source: include_str!("../../shim/shim.c"),
@@ -33,7 +33,7 @@ pub(super) static SHIM: Product = Product {
     built: OnceLock::new(),
 };
 
-/// The program that cuts the power of file systems.
+/// The program that simulates a power cut by shutting down file systems.
 pub(super) static VOLUME: Product = Product {
     name: "volume",
     source: include_str!("../../shim/volume.c"),
@@ -42,7 +42,7 @@ pub(super) static VOLUME: Product = Product {
 };
 
 impl Product {
-    /// Compiles it at first use.
+    /// Returns the path of the output, compiling it on first use.
     pub(super) fn path(&'static self) -> anyhow::Result<&'static Path> {
         let built = self.built.get_or_init(|| self.build().map_err(|error| format!("{error:#}")));
         built.as_deref().map_err(|error| anyhow::Error::msg(error.clone()))
@@ -57,7 +57,7 @@ impl Product {
         if product.exists() {
             return Ok(product);
         }
-        // Complete under another name first: several processes may build the same.
+        // Build under a temporary name, because several processes may compile concurrently.
         let mark = owner::mark()?;
         let source = directory.join(format!("{}.{mark}.c", self.name));
         let built = directory.join(format!("{}.{mark}.new", self.name));
@@ -66,7 +66,7 @@ impl Product {
         arguments.extend(self.flags.iter().map(OsString::from));
         let compiled = tool::run("cc", &arguments, COMPILE_LIMIT);
         std::fs::remove_file(&source)?;
-        compiled.context("could not compile the fault shim; a C compiler named cc is needed")?;
+        compiled.context("failed to compile the fault shim; a C compiler named cc is required")?;
         std::fs::rename(&built, &product)?;
         Ok(product)
     }

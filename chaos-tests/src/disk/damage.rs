@@ -1,14 +1,15 @@
-//! Damage to the files of a node that is down, as disks and crashes do it.
+//! Corrupts the files of a stopped node, as crashes and failing disks do.
 //!
-//! What a server has to make of each kind of damage:
+//! The server must handle each kind of corruption:
 //!
-//! - [`torn_write`] leaves bytes of a write that nobody was told about: it starts without them.
-//! - everything else takes from what was acknowledged: it gets that back from its peers, or refuses
-//!   to start and says which file; it never serves it, and never continues as if it had not been there.
+//! - [`torn_write`] leaves the bytes of an unacknowledged write. The server must discard them at
+//!   startup.
+//! - The other functions destroy acknowledged data. The server must restore it from its peers, or
+//!   fail to start with an error that names the file. It must never serve corrupt data or continue
+//!   as if the data had never existed.
 //!
-//! Each function says what it did. The same seed on the same files does the same.
-//!
-//! Not here: sectors that never reached the disk (power cut, [`super::volume`]).
+//! Each fault returns a description of its change, which is deterministic for a given seed and set
+//! of files. [`super::volume`] simulates the loss of unsynced writes in a power cut.
 
 use std::fs::File;
 use std::io::Write;
@@ -23,7 +24,7 @@ const SECTORS_MAX: usize = 8;
 const TAIL_CUT_BYTES_MAX: u64 = 4096;
 const SEGMENT_HEADER_BYTES: u64 = 64;
 
-/// The segment of the commit log that takes frames.
+/// Returns the path of the active commit log segment in the data directory `data`.
 pub fn newest_segment(data: &Path) -> anyhow::Result<PathBuf> {
     let mut newest = None;
     for item in std::fs::read_dir(data.join("log"))? {
@@ -35,8 +36,8 @@ pub fn newest_segment(data: &Path) -> anyhow::Result<PathBuf> {
     newest.with_context(|| format!("no segment in {}", data.display()))
 }
 
-/// Appends 1 to 8 sectors to the newest segment, a seeded subset of them garbage and the rest zero:
-/// what a power cut may leave of a write that was not yet acknowledged.
+/// Appends 1 to 8 sectors to the newest segment. A random subset holds garbage and the rest holds
+/// zeros, like an unacknowledged write after a power cut.
 pub fn torn_write(data: &Path, random: &mut impl Rng) -> anyhow::Result<String> {
     let file = newest_segment(data)?;
     let sectors = random.random_range(1..=SECTORS_MAX);
@@ -48,24 +49,24 @@ pub fn torn_write(data: &Path, random: &mut impl Rng) -> anyhow::Result<String> 
         }
     }
     File::options().append(true).open(&file)?.write_all(&bytes)?;
-    Ok(format!("{} bytes of garbage behind {}", bytes.len(), file.display()))
+    Ok(format!("appended {} bytes of garbage to {}", bytes.len(), file.display()))
 }
 
-/// Cuts 1 to 4096 bytes off the newest segment, but nothing of its header.
+/// Truncates the newest segment by 1 to 4096 bytes, leaving its header intact.
 ///
 /// # Errors
-/// When the segment has no frame.
+/// Fails on an I/O error, or if the segment contains no frame.
 pub fn cut_tail(data: &Path, random: &mut impl Rng) -> anyhow::Result<String> {
     let file = newest_segment(data)?;
     let length = std::fs::metadata(&file)?.len();
-    ensure!(length > SEGMENT_HEADER_BYTES, "{} has no frame", file.display());
+    ensure!(length > SEGMENT_HEADER_BYTES, "segment {} contains no frame", file.display());
     let most = TAIL_CUT_BYTES_MAX.min(length - SEGMENT_HEADER_BYTES);
     let cut_bytes = random.random_range(1..=most);
     File::options().write(true).open(&file)?.set_len(length - cut_bytes)?;
-    Ok(format!("{cut_bytes} of {length} bytes cut off {}", file.display()))
+    Ok(format!("truncated {cut_bytes} of {length} bytes from {}", file.display()))
 }
 
-/// Flips one bit of a file that is not empty.
+/// Flips one random bit of `file`, which must not be empty.
 pub fn flip_bit(file: &Path, random: &mut impl Rng) -> anyhow::Result<String> {
     let opened = File::options().read(true).write(true).open(file)?;
     let offset = random.random_range(0..opened.metadata()?.len());
@@ -73,14 +74,14 @@ pub fn flip_bit(file: &Path, random: &mut impl Rng) -> anyhow::Result<String> {
     opened.read_exact_at(&mut byte, offset)?;
     byte[0] ^= 1 << random.random_range(0..8);
     opened.write_all_at(&byte, offset)?;
-    Ok(format!("a bit flipped at {offset} of {}", file.display()))
+    Ok(format!("flipped a bit at offset {offset} of {}", file.display()))
 }
 
-/// Empties a data directory. What was in it is kept beside it.
+/// Replaces a data directory with an empty one, and keeps the original as `<data>.before-<n>`.
 pub fn empty(data: &Path) -> anyhow::Result<String> {
     let mut names = (1..).map(|round| data.with_extension(format!("before-{round}")));
-    let keep = names.find(|keep| !keep.exists()).context("no name is free")?;
+    let keep = names.find(|keep| !keep.exists()).context("no unused backup directory name")?;
     std::fs::rename(data, &keep)?;
     std::fs::create_dir(data)?;
-    Ok(format!("{} emptied", data.display()))
+    Ok(format!("wiped {}", data.display()))
 }

@@ -1,14 +1,14 @@
-//! The disks and clocks of the processes of a cluster, where they can fail.
+//! Disk and clock fault injection for the processes of a cluster.
 //!
-//! - [`volume`]: a file system of its own for each node. It can lose power, and be full.
-//! - [`shim`]: slow, hanging and failing system calls, and clocks that are wrong, in one process.
-//! - [`damage`]: damage to the files of a node that is down.
+//! - [`volume`] gives each node a dedicated file system that can lose power or fill up.
+//! - [`shim`] delays, blocks or fails the system calls of one process, and skews its clocks.
+//! - [`damage`] corrupts the files of a stopped node.
 //!
-//! Invariants: nothing here touches a disk, a clock or a file outside the run; the clock of the
-//! machine is never set; what was made is removed when its owner is dropped, and what a run that was
-//! killed left behind is removed by the next one.
+//! These modules never touch a disk, clock or file outside the run, and never set the host's clock.
+//! Resources are removed when their owner is dropped. If a run is killed, the next run removes its
+//! leftovers.
 //!
-//! Not here: when to break what (`fault`), and who is a leader.
+//! The `fault` module chooses the target, such as the leader, and the time of each fault.
 
 pub mod damage;
 pub mod shim;

@@ -1,27 +1,31 @@
-//! Slow, hanging and failing system calls, and clocks that are wrong, in one process, while it runs.
+//! Injects slow, hanging and failing system calls and clock skew into a running process.
 //!
-//! A library (`shim/shim.c`) that the dynamic linker puts in front of the C library of the process,
-//! and a control file that both sides see: settings go in, counters come out. One control file for
-//! each node; it stays when the process is started again, and so do the settings.
+//! The dynamic linker preloads a library (`shim/shim.c`) that intercepts libc calls. The harness
+//! and the library share one control file per node: the harness writes settings, and the library
+//! writes counters. The file and its settings survive a restart of the process.
 //!
 //! ```text
-//! offset  bytes  control file, little-endian, numbers of 8 bytes
+//! offset  bytes  content (integers are 8 bytes, little-endian)
 //!      0      8  magic "RMQSHIM4"
-//!      8      8  sequence, odd while settings are being written
-//!     16     40  clocks: realtime offset ns, monotonic offset ns, drift ppm, drift of the monotonic
-//!                clock (0 or 1), anchor ns (CLOCK_MONOTONIC when they were set)
-//!     56     48  sync delay ms, sync hang, sync error, no space (0 or 1 each), read delay ms, length of
-//!                the path
-//!    104   1024  path below which syncs, writes and reads are touched
-//!   4096     56  counters, in the order of `Counters`
+//!      8      8  sequence number, odd while the settings are being written
+//!     16     40  clocks: realtime offset ns, monotonic offset ns, drift ppm, whether the monotonic
+//!                clock drifts (0 or 1), anchor ns (CLOCK_MONOTONIC at the time of the update)
+//!     56     48  sync delay ms, sync hang, sync error, no space (0 or 1 each), read delay ms,
+//!                path length
+//!    104   1024  path prefix of the files whose syncs, writes and reads are affected
+//!   4096     56  counters, in the field order of `Counters`
 //! ```
 //!
-//! Invariants: a process that was given the environment and cannot attach ends with status 97; a
-//! monotonic clock never goes back, whatever is set; the clock of the machine is not touched.
+//! A process that has the shim's environment but cannot attach to the control file exits with
+//! status 97. The monotonic clock never goes backwards under any settings, and the host's clock is
+//! never changed.
 //!
-//! Not here: dropping what a failed fsync did not write, which the kernel does to dirty pages (the
-//! process cannot know, so must not depend on it); statically linked programs; calls that bypass
-//! the C library, such as a clock read with `rdtsc`. Waits that have begun keep the end they have.
+//! # Limitations
+//!
+//! - A failed fsync does not discard dirty pages as the kernel would. A process cannot know whether
+//!   they were discarded, so it must not depend on either outcome.
+//! - Statically linked programs and calls that bypass libc, such as `rdtsc`, are not affected.
+//! - A wait that is already in progress keeps its original deadline.
 
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt;
@@ -42,66 +46,68 @@ const PATH_BYTES: usize = 1024;
 const COUNTERS_OFFSET: u64 = 4096;
 const CONTROL_BYTES: u64 = 8192;
 const EXTENSION: &str = "shim";
-/// Where it lies, if it exists: a counter must not wait for the disk that is being tormented.
+/// The preferred directory for control files. It is in memory, so that updating a counter never
+/// blocks on the disk under test.
 const MEMORY: &str = "/dev/shm";
-/// A tenth of the speed of time to ten times it.
+/// The allowed drift: from one tenth to ten times the real speed.
 const DRIFT_PPM: std::ops::RangeInclusive<i64> = -900_000..=9_000_000;
 const MILLION: i128 = 1_000_000;
 
-/// What the clocks show. The default is the truth.
+/// Clock skew settings. The default is the real time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Clocks {
-    /// CLOCK_REALTIME is ahead by this when it is set; negative: behind.
+    /// The initial offset of `CLOCK_REALTIME`. A negative value sets the clock back.
     pub realtime_offset_ns: i64,
-    /// From then on CLOCK_REALTIME gains this many microseconds in a second; negative: loses. From
-    /// -900 000 (a tenth of the speed) to 9 000 000 (ten times).
+    /// The microseconds that `CLOCK_REALTIME` gains per second, from -900,000 (one tenth of the
+    /// real speed) to 9,000,000 (ten times the real speed).
     pub drift_ppm: i64,
-    /// CLOCK_MONOTONIC drifts likewise, and with it how long waits take.
+    /// Whether the drift also applies to `CLOCK_MONOTONIC`, and therefore to timeouts and sleeps.
     pub drift_monotonic: bool,
 }
 
-/// What goes wrong in a process. The default is nothing.
+/// The faults to inject into a process. The default injects none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
-    /// Syncs, writes and reads are touched for this file, or below this directory, only. Empty: for
-    /// every file, but never for sockets and pipes. Made absolute when it is set.
+    /// The file or directory whose syncs, writes and reads are affected. An empty path matches
+    /// every file, but never sockets or pipes. A relative path is resolved in [`Shim::set`].
     pub path: PathBuf,
-    /// fsync and fdatasync take this much longer.
+    /// The latency added to `fsync` and `fdatasync`.
     pub sync_delay_ms: u64,
-    /// fsync and fdatasync wait until this is unset; the process can be killed meanwhile.
+    /// Whether `fsync` and `fdatasync` block until this is cleared. The process can still be
+    /// killed.
     pub sync_hang: bool,
-    /// fsync and fdatasync fail with EIO.
+    /// Whether `fsync` and `fdatasync` fail with `EIO`.
     pub sync_error: bool,
-    /// Writes and allocations fail with ENOSPC, and nothing of them is written.
+    /// Whether writes and allocations fail with `ENOSPC`, without a partial write.
     pub no_space: bool,
-    /// Reads take this much longer.
+    /// The latency added to reads.
     pub read_delay_ms: u64,
-    /// What the clocks show.
+    /// The clock skew.
     pub clocks: Clocks,
 }
 
-/// What was done so far, over all processes that had this control file.
+/// Counts of injected faults, summed over all processes that have used the control file.
 ///
-/// Calls are those for files that the path covers.
+/// I/O calls are counted only for files that match [`Settings::path`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Processes that loaded the library.
+    /// The number of processes that loaded the library.
     pub attached: u64,
-    /// Syncs that were delayed.
+    /// The number of delayed syncs.
     pub syncs_delayed: u64,
-    /// Syncs that were made to hang.
+    /// The number of blocked syncs.
     pub syncs_hung: u64,
-    /// Syncs that were made to fail.
+    /// The number of syncs that failed with an injected error.
     pub syncs_failed: u64,
-    /// Writes and allocations that were made to fail.
+    /// The number of writes and allocations that failed with an injected error.
     pub writes_failed: u64,
-    /// Reads that were delayed.
+    /// The number of delayed reads.
     pub reads_delayed: u64,
-    /// Times at which a clock was asked and did not tell the truth.
+    /// The number of clock reads that returned a skewed time.
     pub clock_reads: u64,
 }
 
-/// The faults of one node. They end, for processes that still run, when it is dropped.
+/// Controls the injected faults of one node. Dropping it clears them in running processes.
 pub struct Shim {
     library: &'static Path,
     path: PathBuf,
@@ -110,7 +116,7 @@ pub struct Shim {
     monotonic: Monotonic,
 }
 
-/// How CLOCK_MONOTONIC is shown: `real + offset + drift × (real - anchor)`.
+/// The skew of `CLOCK_MONOTONIC`, which reads `real + offset + drift × (real - anchor)`.
 #[derive(Clone, Copy, Default)]
 struct Monotonic {
     offset_ns: i64,
@@ -119,10 +125,10 @@ struct Monotonic {
 }
 
 impl Shim {
-    /// Builds the library at first use, and makes a control file in which nothing goes wrong.
+    /// Creates a control file with no active faults, compiling the library on first use.
     ///
     /// # Errors
-    /// When there is no C compiler, or no directory for the file.
+    /// Fails if no C compiler is installed or the control file cannot be created.
     pub fn create() -> anyhow::Result<Self> {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let library = compile::SHIM.path()?;
@@ -140,27 +146,27 @@ impl Shim {
         Ok(shim)
     }
 
-    /// What a process has to be given at its start.
+    /// Returns the environment variables that load the shim into a new process.
     pub fn environment(&self) -> [(String, String); 2] {
         [("LD_PRELOAD", self.library), ("RAFTMQ_SHIM_CONTROL", self.path.as_path())]
             .map(|(name, path)| (name.to_owned(), path.display().to_string()))
     }
 
-    /// Replaces all settings, for the processes that run and those to come. Takes effect within a
-    /// call; a call that hangs or is delayed resumes when the new settings say so.
+    /// Replaces all settings for running and future processes. The change also applies to calls in
+    /// progress: a blocked or delayed call resumes as soon as the new settings allow it.
     ///
     /// The monotonic clock continues from its current value.
     ///
     /// # Errors
-    /// When a number is out of its range, or the path too long; nothing is changed then.
+    /// Fails without changing anything if the drift is out of range or the path exceeds 1024 bytes.
     pub fn set(&mut self, settings: &Settings) -> anyhow::Result<()> {
         let clocks = settings.clocks;
-        ensure!(DRIFT_PPM.contains(&clocks.drift_ppm), "a drift is within {DRIFT_PPM:?} ppm");
+        ensure!(DRIFT_PPM.contains(&clocks.drift_ppm), "clock drift must be within {DRIFT_PPM:?} ppm");
         let path = absolute(&settings.path)?;
         let path = path.as_os_str().as_bytes();
-        // "/" is what everything begins with.
+        // Reduce "/" to the empty prefix, which matches every file.
         let path = path.strip_suffix(b"/").unwrap_or(path);
-        ensure!(path.len() <= PATH_BYTES, "a path has at most {PATH_BYTES} bytes");
+        ensure!(path.len() <= PATH_BYTES, "path exceeds {PATH_BYTES} bytes");
         let now_ns = monotonic_ns().cast_signed();
         let monotonic = Monotonic {
             offset_ns: self.monotonic.at(now_ns),
@@ -188,12 +194,12 @@ impl Shim {
         Ok(())
     }
 
-    /// Nothing goes wrong any more. The monotonic clock keeps what it has gained or lost.
+    /// Clears all faults. The monotonic clock keeps its accumulated offset.
     pub fn reset(&mut self) -> anyhow::Result<()> {
         self.set(&Settings::default())
     }
 
-    /// What was done so far.
+    /// Returns the counts of the faults injected so far.
     pub fn counters(&self) -> anyhow::Result<Counters> {
         let counter = |number: u64| -> anyhow::Result<u64> {
             let mut bytes = [0; 8];
@@ -222,21 +228,22 @@ impl Shim {
 
 impl Drop for Shim {
     fn drop(&mut self) {
-        // A process that still has it mapped must not hang forever.
+        // Unblock any process that still has the control file mapped.
         let _reset = self.reset();
         let _removed = std::fs::remove_file(&self.path);
     }
 }
 
 impl Monotonic {
-    /// The offset from the real clock at a moment of that.
+    /// Returns the offset from the real monotonic clock when that clock reads `now_ns`.
     fn at(self, now_ns: i64) -> i64 {
         let elapsed_ns = i128::from(now_ns - self.anchor_ns);
         self.offset_ns + (elapsed_ns * i128::from(self.drift_ppm) / MILLION) as i64
     }
 }
 
-/// As the kernel names open files: without symbolic links, as far as the path exists already.
+/// Returns `path` as the kernel reports it for open files: absolute, with symbolic links resolved
+/// in the part that already exists.
 fn absolute(path: &Path) -> anyhow::Result<PathBuf> {
     if path.as_os_str().is_empty() {
         return Ok(PathBuf::new());
@@ -244,7 +251,7 @@ fn absolute(path: &Path) -> anyhow::Result<PathBuf> {
     let path = std::path::absolute(path)?;
     for ancestor in path.ancestors() {
         if let Ok(real) = ancestor.canonicalize() {
-            // Joining an empty rest would add a slash.
+            // Joining an empty path would append a slash.
             let rest = path.strip_prefix(ancestor)?;
             return Ok(if rest.as_os_str().is_empty() { real } else { real.join(rest) });
         }

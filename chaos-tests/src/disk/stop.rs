@@ -1,4 +1,4 @@
-//! Stops processes, so that they say nothing more.
+//! Suspends processes with SIGSTOP, so that they cannot send any further responses.
 
 use std::time::{Duration, Instant};
 
@@ -9,10 +9,10 @@ use super::tool;
 const LIMIT: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_micros(500);
 
-/// SIGSTOP. Returns once no thread of them will do anything more outside of the kernel.
+/// Sends SIGSTOP to the processes and waits until none of their threads can run in user space.
 ///
 /// # Errors
-/// When one of them does not exist, or is not stopped within 10 s.
+/// Fails if a process does not exist or does not stop within 10 s.
 pub(super) fn stop(process_ids: &[u32]) -> anyhow::Result<()> {
     if process_ids.is_empty() {
         return Ok(());
@@ -23,23 +23,23 @@ pub(super) fn stop(process_ids: &[u32]) -> anyhow::Result<()> {
     let begin = Instant::now();
     for process_id in process_ids {
         while !is_stopped(*process_id)? {
-            ensure!(begin.elapsed() < LIMIT, "process {process_id} is not stopped by SIGSTOP");
+            ensure!(begin.elapsed() < LIMIT, "process {process_id} did not stop on SIGSTOP");
             std::thread::sleep(PAUSE);
         }
     }
     Ok(())
 }
 
-/// Whether all threads are stopped, or wait in the kernel and will be when they leave it.
+/// Returns whether every thread is stopped, or is blocked in the kernel and will stop on return.
 fn is_stopped(process_id: u32) -> anyhow::Result<bool> {
     let mut states = Vec::new();
     for thread in std::fs::read_dir(format!("/proc/{process_id}/task"))? {
-        // A thread may end meanwhile.
+        // The thread may have exited since the directory was listed.
         let Ok(stat) = std::fs::read_to_string(thread?.path().join("stat")) else { continue };
-        let (_, fields) = stat.rsplit_once(')').context("a thread without a name")?;
+        let (_, fields) = stat.rsplit_once(')').context("malformed thread stat file")?;
         states.push(fields.trim_start().chars().next().unwrap_or('?'));
     }
     let is_still = states.iter().all(|state| "TtDZX".contains(*state));
-    // The signal reaches the other threads through the one that takes it first.
+    // The first thread to handle the signal stops the others, so one must already be stopped.
     Ok(is_still && (states.len() == 1 || states.contains(&'T')))
 }

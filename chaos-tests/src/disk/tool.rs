@@ -1,4 +1,4 @@
-//! Runs a command of the system, for a bounded time.
+//! Runs system commands with a timeout.
 
 use std::ffi::OsStr;
 use std::io::Read;
@@ -9,12 +9,12 @@ use anyhow::{Context, bail, ensure};
 
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// Runs a program to its end and returns what it printed, without white space around it. It prints
-/// little: a page at most.
+/// Runs a program to completion and returns its trimmed standard output. The output is read only
+/// after the program exits, so it must not exceed one page.
 ///
 /// # Errors
-/// Names the command, and carries what it wrote to standard error, when it fails or is not done
-/// within the limit; it is then killed.
+/// Fails if the program exits unsuccessfully; the error contains the command line and the standard
+/// error output. Kills the program and fails if it runs longer than `limit`.
 pub(super) fn run<A: AsRef<OsStr>>(
     program: impl AsRef<OsStr>,
     arguments: &[A],
@@ -23,7 +23,7 @@ pub(super) fn run<A: AsRef<OsStr>>(
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let shown = format!("{command:?}");
-    let mut child = command.spawn().with_context(|| format!("could not run {shown}"))?;
+    let mut child = command.spawn().with_context(|| format!("failed to run {shown}"))?;
     let begin = Instant::now();
     let status = loop {
         if let Some(status) = child.try_wait()? {
@@ -31,14 +31,15 @@ pub(super) fn run<A: AsRef<OsStr>>(
         }
         if begin.elapsed() > limit {
             child.kill()?;
-            // Not waited for: a process that waits for a disk does not end by being killed.
-            bail!("{shown} took more than {limit:?}");
+            // Do not reap the child: a process that is blocked on disk I/O does not exit when
+            // killed.
+            bail!("{shown} timed out after {limit:?}");
         }
         std::thread::sleep(PAUSE);
     };
     let (mut printed, mut complaint) = (String::new(), String::new());
     child.stdout.take().context("no standard output")?.read_to_string(&mut printed)?;
     child.stderr.take().context("no standard error")?.read_to_string(&mut complaint)?;
-    ensure!(status.success(), "{shown} ended with {status}: {}", complaint.trim());
+    ensure!(status.success(), "{shown} failed with {status}: {}", complaint.trim());
     Ok(printed.trim().to_owned())
 }

@@ -1,24 +1,33 @@
-//! One file system for each node, in a file of its own: it can lose power, and be full.
+//! Per-node file systems that can lose power or fill up.
 //!
-//! ext4 on a loop device on a sparse file. A power cut is the shutdown ioctl without flush: from
-//! then on nothing that is only in memory reaches the file, every write and sync fails, and what is
-//! found after a remount is what had been made durable.
+//! A volume is ext4 on a loop device that is backed by a sparse file. A power cut is the shutdown
+//! ioctl without a flush. After it, no cached data reaches the image and every write and sync
+//! fails, so a remount finds only durable data. XFS has the same ioctl, but its tools are often
+//! missing.
 //!
-//! Order: the processes are stopped, the power is cut, the processes are killed, the volume is
-//! mounted again. Not killed before the cut: the kernel would have time to write out what they leave.
-//! Not running during the cut: a sync that is under way returns success after it, now and then (one
-//! in five on a busy machine), for data that is not there; with real power nobody would hear that.
+//! # Power cut sequence
 //!
-//! Invariants: a file system is shut down before it is unmounted, so that a copy of the mount in
-//! another mount namespace cannot write to the file any more; each mount has a loop device of its
-//! own, which the kernel removes with the mount.
+//! Suspend the processes, cut the power, kill the processes, and remount. Killing them before the
+//! cut would give the kernel time to write back their dirty pages. If they ran during the cut, a
+//! sync in progress could report success for lost data (one in five does on a busy machine). After
+//! a real power cut, no process would observe that result.
 //!
-//! Blocking: every call takes milliseconds, a power cut with remount a few hundred; bounded by
-//! `TOOL_LIMIT` for each command that is run.
+//! # Invariants
 //!
-//! Not here: killing and starting processes, which is the caller's; losing single sectors of what
-//! was never synced (ext4 loses whole pages, see [`super::damage`]); a disk that lies about a flush.
-//! Not xfs: its tools are missing on common machines, and the cut is the same ioctl.
+//! A file system is shut down before it is unmounted, so that a copy of the mount in another mount
+//! namespace can no longer write to the image. Each mount has a dedicated loop device, which the
+//! kernel removes together with the mount.
+//!
+//! # Blocking
+//!
+//! All functions block, usually for milliseconds. A power cut with a remount takes a few hundred
+//! milliseconds. `TOOL_LIMIT` bounds each external command.
+//!
+//! # Limitations
+//!
+//! The caller kills and restarts the processes. ext4 loses whole pages, so [`super::damage`]
+//! simulates the loss of individual unsynced sectors. Disks that acknowledge a flush without
+//! performing it are not simulated.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
@@ -33,31 +42,32 @@ use rustix::io::Errno;
 use super::{compile, stop, tool};
 use crate::owner;
 
-/// For one command of the system. Unmounting waits for a disk.
+/// The timeout of one external command. Unmounting has to wait for the disk.
 const TOOL_LIMIT: Duration = Duration::from_secs(30);
-/// The kernel closes the files of a killed process a moment after its end was reported.
+/// The timeout for retrying an unmount. The kernel closes the files of a killed process shortly
+/// after it reports the exit.
 const BUSY_LIMIT: Duration = Duration::from_secs(10);
-/// The same for a volume that is not needed any more: after this the kernel does the rest.
+/// The timeout for unmounting a dropped volume before falling back to a lazy unmount.
 const ABANDON_LIMIT: Duration = Duration::from_secs(2);
 const BUSY_PAUSE: Duration = Duration::from_millis(10);
 const EXTENSION: &str = "volume";
-/// Takes the space of a full volume.
+/// The name of the file that occupies the free space of a filled volume.
 const FILLER: &str = "filler";
 const BLOCK_BYTES: u64 = 4096;
-/// The smallest that mkfs makes with a journal, and some.
+/// The smallest size for which mkfs creates a journal, plus a margin.
 const SIZE_BYTES_MIN: u64 = 8 << 20;
 const PROBE_BYTES: u64 = 16 << 20;
 
-/// A mounted file system of its own.
+/// A mounted ext4 file system on a loop device. Dropping it unmounts it and deletes its image.
 pub struct Volume {
     image: PathBuf,
     mount: PathBuf,
 }
 
-/// Whether volumes can be made, cut and mounted again here, by doing so once.
+/// Checks that this machine can create, power-cut and remount a volume. The result is cached.
 ///
 /// # Errors
-/// What is missing, as a sentence.
+/// Returns a description of the missing capability.
 pub fn supported() -> Result<(), String> {
     static PROBED: OnceLock<Result<(), String>> = OnceLock::new();
     let probed = PROBED.get_or_init(|| probe().map_err(|error| format!("{error:#}")));
@@ -66,7 +76,7 @@ pub fn supported() -> Result<(), String> {
 
 fn probe() -> anyhow::Result<()> {
     let uid = std::fs::metadata("/proc/self")?.uid();
-    ensure!(uid == 0, "only root can mount, this is user {uid}");
+    ensure!(uid == 0, "mounting requires root, but the current uid is {uid}");
     let mark = owner::mark()?;
     let directory = std::env::temp_dir().join(format!("raftmq-volume-probe.{mark}"));
     std::fs::create_dir_all(&directory)?;
@@ -79,41 +89,42 @@ fn probe() -> anyhow::Result<()> {
         let unsynced = volume.path().join("unsynced");
         std::fs::write(&unsynced, "in memory")?;
         power_cut(&[&volume], &[])?;
-        ensure!(std::fs::write(&file, "late").is_err(), "a shut down file system takes writes");
+        ensure!(std::fs::write(&file, "late").is_err(), "a write succeeded after the power cut");
         volume.remount()?;
         let found = std::fs::read_to_string(&file)?;
-        ensure!(found == "synced", "a synced file holds {found:?} after a power cut");
+        ensure!(found == "synced", "a synced file contains {found:?} after a power cut");
         let found = std::fs::read_to_string(&unsynced).unwrap_or_default();
-        ensure!(found != "in memory", "a power cut lost nothing");
+        ensure!(found != "in memory", "an unsynced write survived the power cut");
         Ok(())
     })();
-    // Empty by now, if all went well.
+    // The directory is empty unless the cleanup of the volume failed.
     let _kept = std::fs::remove_dir(&directory);
     probed
 }
 
 impl Volume {
-    /// Makes a file system of `size_bytes` (8 MiB or more; some of it goes to the journal) and mounts
-    /// it, empty, at `<directory>/<name>`. The image is a sparse file beside it.
+    /// Creates an empty file system of `size_bytes` (at least 8 MiB, including the journal) and
+    /// mounts it at `<directory>/<name>`. The image is a sparse file in `directory`.
     ///
-    /// Removes first what dead runs left.
+    /// First removes the volumes that killed runs left behind.
     ///
     /// # Errors
-    /// The command that failed, with its complaint. Nothing is left behind then.
+    /// Fails if the size is too small or an external command fails. The error contains the command
+    /// and its error output, and the partially created volume is removed.
     pub fn create(directory: &Path, name: &str, size_bytes: u64) -> anyhow::Result<Self> {
-        ensure!(size_bytes >= SIZE_BYTES_MIN, "a volume has {SIZE_BYTES_MIN} bytes or more");
+        ensure!(size_bytes >= SIZE_BYTES_MIN, "volume must be at least {SIZE_BYTES_MIN} bytes");
         remove_leftovers(directory);
         let mount = directory.join(name);
         std::fs::create_dir_all(&mount)?;
         let mount = mount.canonicalize()?;
         let image = mount.with_file_name(format!("{name}.{}.{EXTENSION}", owner::mark()?));
         File::create_new(&image)
-            .with_context(|| format!("{} exists already", image.display()))?
+            .with_context(|| format!("failed to create image {}", image.display()))?
             .set_len(size_bytes)?;
-        // From here on dropping it cleans up.
+        // From here on, `Drop` cleans up after a failure.
         let volume = Self { image, mount };
-        // Nothing is kept for root, so that a full disk is as full as it looks; nothing is left to
-        // be initialised in the background, which would disturb measurements.
+        // Reserve no blocks for root, so that a full disk is also full for root. Disable lazy
+        // initialization, whose background I/O would disturb measurements.
         let options = ["-q", "-F", "-b", "4096", "-m", "0", "-E", "nodiscard,lazy_itable_init=0"];
         let mut arguments: Vec<&std::ffi::OsStr> = options.iter().map(AsRef::as_ref).collect();
         arguments.push(volume.image.as_ref());
@@ -123,38 +134,39 @@ impl Volume {
         Ok(volume)
     }
 
-    /// Where it is mounted: an absolute path without symbolic links.
+    /// Returns the mount point as an absolute path without symbolic links.
     pub fn path(&self) -> &Path {
         &self.mount
     }
 
-    /// What unprivileged processes can still allocate.
+    /// Returns the free space that is available to unprivileged processes.
     fn available_bytes(&self) -> anyhow::Result<u64> {
         let stat = rustix::fs::statvfs(&self.mount)?;
         Ok(stat.f_bavail * stat.f_frsize)
     }
 
-    /// Mounts it again after a power cut, with its journal replayed.
+    /// Remounts the volume after a power cut, which replays its journal.
     ///
     /// # Errors
-    /// After 10 s, when a process still uses it. What failed to mount stays unmounted.
+    /// Fails if a process still uses the volume after 10 s. If mounting fails, the volume stays
+    /// unmounted.
     pub fn remount(&self) -> anyhow::Result<()> {
         unmount(&self.mount, BUSY_LIMIT)?;
         self.attach()
     }
 
-    /// Takes all space but `leave_bytes` and some blocks.
+    /// Allocates all free space except `leave_bytes` and a few blocks.
     ///
     /// # Errors
-    /// When the volume is cut, or less than `leave_bytes` is available.
+    /// Fails if the volume's power is cut, or if less than `leave_bytes` is available.
     pub fn fill(&self, leave_bytes: u64) -> anyhow::Result<()> {
-        // Else it would be the disk of the machine that fills up.
+        // Without the mount, the filler file would fill the host's disk.
         ensure!(is_mounted(&self.mount)?, "{} is not mounted", self.mount.display());
         let filler = File::options()
             .create(true)
             .append(true)
             .open(self.mount.join(FILLER))
-            .context("could not make the filler")?;
+            .context("failed to create the filler file")?;
         let mut taken = filler.metadata()?.len();
         let available = self.available_bytes()?;
         ensure!(available >= leave_bytes, "only {available} bytes are available");
@@ -168,13 +180,13 @@ impl Volume {
             match rustix::fs::fallocate(&filler, FallocateFlags::empty(), taken, step) {
                 Ok(()) => taken += step,
                 Err(Errno::NOSPC) => step /= 2,
-                Err(error) => bail!("could not fill {}: {error}", self.mount.display()),
+                Err(error) => bail!("failed to fill {}: {error}", self.mount.display()),
             }
         }
         Ok(())
     }
 
-    /// Gives back what [`Self::fill`] took. Not an error when nothing was taken.
+    /// Frees the space that [`Self::fill`] allocated, if any.
     pub fn release(&self) -> anyhow::Result<()> {
         match std::fs::remove_file(self.mount.join(FILLER)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error.into()),
@@ -182,7 +194,7 @@ impl Volume {
         }
     }
 
-    /// Gives the image a loop device and mounts that.
+    /// Attaches the image to a loop device and mounts the device.
     fn attach(&self) -> anyhow::Result<()> {
         let image = self.image.as_os_str();
         let device =
@@ -190,7 +202,7 @@ impl Volume {
         let arguments = ["-t", "ext4", "-o", "noatime", &device].map(AsRef::as_ref);
         let mounted =
             tool::run("mount", &[&arguments[..], &[self.mount.as_os_str()]].concat(), TOOL_LIMIT);
-        // A device in use is detached with its last user; one that is not, now.
+        // The kernel detaches an unused device immediately, and a mounted one on unmount.
         let detached = tool::run("losetup", &["--detach", &device], TOOL_LIMIT);
         mounted?;
         detached.map(drop)
@@ -203,22 +215,23 @@ impl Drop for Volume {
     }
 }
 
-/// Cuts the power of several volumes at once, from a thread each.
+/// Cuts the power of several volumes simultaneously, using one thread per volume.
 ///
-/// Stops the processes that use them first, all of which have to be named. The caller then kills
-/// them, which works on a stopped process, and calls [`Volume::remount`]. What was not synced when
-/// they were stopped will hardly be found again.
+/// First suspends `process_ids`, which must include every process that uses the volumes. The caller
+/// then kills the suspended processes and calls [`Volume::remount`]. Data that was not synced
+/// before the suspension is almost certainly lost.
 ///
 /// # Errors
-/// When a process cannot be stopped, or a volume refused; others may have been cut.
+/// Fails if a process cannot be suspended or a volume cannot be shut down. Other volumes may
+/// already have lost power.
 pub fn power_cut(volumes: &[&Volume], process_ids: &[u32]) -> anyhow::Result<()> {
     let mounts: Vec<&Path> = volumes.iter().map(|volume| volume.path()).collect();
     stop::stop(process_ids)?;
     shut_down(&mounts)
 }
 
-/// Removes what dead runs left: their mounts and loop devices anywhere, their images in `directory`.
-/// Best effort: what another run removes at the same time is no error.
+/// Removes the leftovers of killed runs: all their mounts and loop devices, and their images in
+/// `directory`. Errors are ignored, because another run may be cleaning up concurrently.
 fn remove_leftovers(directory: &Path) {
     for item in std::fs::read_dir("/sys/block").into_iter().flatten().flatten() {
         let device = item.file_name().to_string_lossy().into_owned();
@@ -237,14 +250,14 @@ fn remove_leftovers(directory: &Path) {
         for mount in mounts.lines() {
             clean_up(Path::new(mount), &image, Duration::ZERO);
         }
-        // Attached and not mounted: the run died in between.
+        // The device is attached but not mounted if the run died between the two steps.
         let _detached = tool::run("losetup", &["--detach", &device], TOOL_LIMIT);
         let _gone = std::fs::remove_file(&image);
     }
     owner::remove_orphans(directory, EXTENSION);
 }
 
-/// Shuts down several mounted file systems at once, see `shim/volume.c`.
+/// Shuts down several mounted file systems simultaneously. See `shim/volume.c`.
 fn shut_down(mounts: &[&Path]) -> anyhow::Result<()> {
     tool::run(compile::VOLUME.path()?, mounts, TOOL_LIMIT).map(drop)
 }
@@ -260,24 +273,24 @@ fn unmount(mount: &Path, limit: Duration) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Unmounts and deletes, whatever state things are in.
+/// Unmounts a volume in any state and deletes its image, ignoring errors.
 fn clean_up(mount: &Path, image: &Path, limit: Duration) {
     if is_mounted(mount).unwrap_or(true) {
-        // The data is not needed any more, so it is not worth writing; and a process that still
-        // uses it cannot continue.
+        // Shutting down avoids writing back unneeded data, and fails the I/O of any process that
+        // still uses the volume.
         let _cut = shut_down(&[mount]);
         if unmount(mount, limit).is_err() {
-            // Goes when the last process that uses it ends, and the loop device with it.
+            // The kernel removes the mount and its loop device when the last user exits.
             let _unmounted =
                 tool::run("umount", &["--lazy".as_ref(), mount.as_os_str()], TOOL_LIMIT);
         }
     }
     let _deleted = std::fs::remove_file(image);
-    // Stays if it is still mounted, or if something was put below the mount.
+    // This fails if the volume is still mounted or the mount point contains files.
     let _removed = std::fs::remove_dir(mount);
 }
 
-/// Whether something is mounted exactly here.
+/// Returns whether `mount` is a mount point.
 fn is_mounted(mount: &Path) -> anyhow::Result<bool> {
     let parent = mount.parent().context("the root is always mounted")?;
     Ok(std::fs::symlink_metadata(mount)?.dev() != std::fs::symlink_metadata(parent)?.dev())

@@ -1,5 +1,7 @@
-//! Drills by name, and the suites. A drill is a plan under its own load (`kill-leader`) or under another one
-//! (`java-kill-leader`). A new plan is a few lines in [`super::plans`], and, if it breaks something new, a file in
+//! Looks up drills and suites by name.
+//!
+//! A drill is a fault plan under its default load (`kill-leader`) or under another load
+//! (`java-kill-leader`). New plans go in [`super::plans`], and new kinds of fault in
 //! [`crate::fault`].
 
 use super::Drill;
@@ -9,9 +11,9 @@ use super::parts::refused_in_time;
 use super::plans::PLANS;
 
 impl Drill {
-    /// The same faults under another load.
+    /// Returns a drill that runs this drill's faults under `load`.
     pub fn under(self, load: &Load) -> Self {
-        // Leaked: a process makes few drills.
+        // Leaking is acceptable because a process creates only a few drills.
         let drill = Self {
             name: format!("{}-{}", load.name, self.name).leak(),
             needs: [self.needs, load.needs].concat().leak(),
@@ -33,7 +35,7 @@ impl Drill {
     }
 }
 
-/// The drill of a name.
+/// Returns the drill with this name, which is either `<plan>` or `<load>-<plan>`.
 pub fn find(name: &str) -> Option<Drill> {
     let plan = |name: &str| PLANS.iter().copied().find(|plan| plan.name == name);
     let under =
@@ -41,8 +43,11 @@ pub fn find(name: &str) -> Option<Drill> {
     plan(name).or_else(|| loads().find_map(under))
 }
 
-/// The drills of a suite: `smoke` takes a minute and is part of `make test`; `messages` has every fault
-/// under the load `messages`; `ci` has most plans under their own loads, and a few under each other load.
+/// Returns the drills of a suite, or `None` if the name is unknown.
+///
+/// - `smoke` takes a minute and is part of `make test`.
+/// - `messages` runs every fault under the `messages` load.
+/// - `ci` runs most plans under their default loads, and a few under each other load.
 pub fn suite(name: &str) -> Option<Vec<Drill>> {
     let named = |names: &'static [&str]| names.iter().filter_map(|name| find(name));
     let times = |loads: &'static [Load], plans: &'static [&'static str]| {
@@ -55,7 +60,7 @@ pub fn suite(name: &str) -> Option<Vec<Drill>> {
             let plans = PLANS.iter().filter(|plan| LEFT_OUT.iter().all(|it| it.0 != plan.name));
             plans.map(|plan| plan.under(&MESSAGES)).collect()
         }
-        // The longest begin first, so that none of them is left over at the end.
+        // Start the longest drills first, so that none of them delays the end of the suite.
         "ci" => named(TELLING)
             .chain(times(CLIENTS, CLIENT_PLANS))
             .chain(times(FEATURES, FEATURE_PLANS))
@@ -65,11 +70,12 @@ pub fn suite(name: &str) -> Option<Vec<Drill>> {
     })
 }
 
-/// These drills cover what the simulation leaves out: RocksDB, name servers, admin requests and
-/// real file systems. All of them kill the leader.
+/// The drills that cover what the simulation omits: RocksDB, name servers, admin requests and real
+/// file systems. All of them kill the leader.
 const SMOKE: &[&str] = &["features", "administration", "power-cut-all"];
 
-/// What moves all state of messages to another node, and what no other drill does to it.
+/// The long-running drills of the `ci` suite. They move all message state to another node, or
+/// expose it to faults that no other drill in the suite does.
 const TELLING: &[&str] = &[
     "messages-bad-links",
     "messages-restart-storm",
@@ -82,9 +88,10 @@ const FEATURE_PLANS: &[&str] = &["kills", "faults"];
 const CLIENT_PLANS: &[&str] =
     &["kill-leader", "kill-all", "pause-leader", "slow-restart", "isolate-leader"];
 
-/// Left out for `ci` to end in time.
+/// The client loads that the `ci` suite omits to stay within its time budget.
 const RARE_CLIENTS: &[&str] = &["go", "node", "rust"];
-/// Plans that `ci` has under other loads, that only give distributions, or that need an earlier version.
+/// The plans that the `ci` suite does not run under their default load. They run under other loads,
+/// only measure distributions, or need an older binary.
 const NOT_IN_CI: &[&str] =
     &["kills", "faults", "slow-restart", "leader-kills", "power-cuts", "upgrade"];
 
@@ -100,7 +107,7 @@ mod tests {
         assert_eq!(names.len(), PLANS.len());
         for (plan, load) in PLANS.iter().flat_map(|plan| loads().map(move |load| (plan, load))) {
             let drill = plan.under(load);
-            assert!(names.insert(drill.name), "{} twice", drill.name);
+            assert!(names.insert(drill.name), "duplicate drill name {}", drill.name);
             assert_eq!(find(drill.name).map(|found| found.about), Some(plan.about));
             let topics = Vec::from_iter(drill.all_workloads().iter().flat_map(|it| it.topics()));
             let of_load = (load.workloads)().into_iter().flat_map(|it| it.topics());

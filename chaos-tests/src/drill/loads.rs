@@ -1,4 +1,4 @@
-//! What applications do during a drill. Each load runs under each plan: `chaos drill PLAN --load LOAD`.
+//! Named sets of workloads. Any load can run under any plan: `chaos drill PLAN --load LOAD`.
 
 use super::Need;
 use super::messages::{OF_MESSAGES, messages};
@@ -7,20 +7,20 @@ use crate::check::Checker;
 use crate::driver::Client;
 use crate::load::{DeadLetters, Delay, Fifo, Lite, Official, Pull, Queue, Transactions, Workload};
 
-/// Workloads, and what they need of the brokers and of the checkers.
+/// A set of workloads, with the broker options and checkers that they require.
 #[derive(Clone, Copy)]
 pub struct Load {
-    /// Its name, as in `chaos list`.
+    /// The name shown by `chaos list`.
     pub name: &'static str,
-    /// One sentence: what is done and what must hold.
+    /// One sentence that describes the workloads and the property under test.
     pub about: &'static str,
-    /// What it needs of the machine.
+    /// The capabilities that the machine must have.
     pub needs: &'static [Need],
     pub(super) broker_options: &'static [&'static str],
     pub(super) workloads: fn() -> Vec<Box<dyn Workload>>,
-    /// Checkers that must have something to look at, beside the usual ones.
+    /// The checkers that must find operations to check, in addition to the default ones.
     pub(super) requires: &'static [Checker],
-    /// Whether some of its messages come into their queues when they are sent, so that queues have an order to keep.
+    /// Whether some messages are enqueued at send time, so that the queue order can be checked.
     pub(super) is_ordered: bool,
 }
 
@@ -34,23 +34,24 @@ const PLAIN: Load = Load {
     is_ordered: true,
 };
 
-/// Every load, in the order of `chaos list`.
+/// Returns every load, in the order of `chaos list`.
 pub fn loads() -> impl Iterator<Item = &'static Load> {
     FEATURES.iter().chain([&MESSAGES]).chain(CLIENTS)
 }
 
-/// What messages can do, one by one, each at its full rate.
+/// One load per messaging feature, each at its full rate.
 pub(super) const FEATURES: &[Load] = &[
     Load {
         name: "fifo",
-        about: "Message groups: each keeps its order, and poison blocks only its own message group.",
+        about: "FIFO messages: each message group stays in order, and a poison message blocks only \
+                its group.",
         workloads: || vec![Box::new(Fifo::default())],
         requires: &[Checker::FifoOrder],
         ..PLAIN
     },
     Load {
         name: "lite",
-        about: "Lite topics: each keeps its order, and subscriptions survive without being sent again.",
+        about: "Lite topics: each stays in order, and subscriptions survive without being resent.",
         workloads: || vec![Box::new(Lite)],
         requires: &[Checker::FifoOrder, Checker::Lite],
         ..PLAIN
@@ -65,7 +66,7 @@ pub(super) const FEATURES: &[Load] = &[
     },
     Load {
         name: "transactions",
-        about: "Transactions: each ends once, as its producer said.",
+        about: "Transactions: each is resolved once, as its producer decided.",
         broker_options: SHORT_TRANSACTIONS,
         workloads: || vec![Box::new(Transactions::default())],
         requires: &[Checker::Transactions],
@@ -74,15 +75,16 @@ pub(super) const FEATURES: &[Load] = &[
     },
     Load {
         name: "pull",
-        about: "Clients that pull: they miss nothing, and find the offset that they committed.",
+        about: "Pull consumers: they miss no message and read back the offsets that they \
+                committed.",
         workloads: || vec![Box::new(Pull::default())],
         requires: &[Checker::Pull],
         ..PLAIN
     },
     Load {
         name: "dead-letters",
-        about: "A group that gives up on messages: each is one dead letter, after as many deliveries as \
-                are allowed.",
+        about: "Dead letters: an unacknowledged message is dead-lettered once, after the maximum \
+                number of attempts.",
         workloads: || vec![Box::new(DeadLetters::default())],
         requires: &[Checker::DeadLetters],
         ..PLAIN
@@ -91,14 +93,14 @@ pub(super) const FEATURES: &[Load] = &[
 
 pub(super) const MESSAGES: Load = Load {
     name: "messages",
-    about: "Message groups, delays, transactions, pulls and dead letters, all at once.",
+    about: "FIFO, delayed and transactional messages, pulls and dead letters, all at once.",
     broker_options: SHORT_TRANSACTIONS,
     workloads: messages,
     requires: OF_MESSAGES,
     ..PLAIN
 };
 
-/// An official client beside the native one.
+/// Defines a load that runs an official client alongside the `Queue` workload.
 macro_rules! client {
     ($name:literal, $client:ident) => {
         Load {

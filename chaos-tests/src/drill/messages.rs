@@ -1,6 +1,7 @@
-//! The load `messages`: message groups, delays, transactions, pulls and dead letters, all at once.
+//! The `messages` load: FIFO, delayed and transactional messages, pulls and dead letters at once.
 //!
-//! Its suite has every plan but those in [`LEFT_OUT`]. Invariant, by a test: it makes each fault that any plan makes.
+//! The `messages` suite runs every plan except those in [`LEFT_OUT`]. A test verifies that the
+//! suite still injects every fault that any plan injects.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use super::parts::{SHORT_TRANSACTIONS, available};
 use crate::check::{Checker, Expectations};
 use crate::load::{Churn, DeadLetters, Delay, Fifo, Flood, Pull, Queue, Transactions, Workload};
 
-/// The checkers of these workloads.
+/// The checkers that the `messages` load requires.
 pub(super) const OF_MESSAGES: &[Checker] = &[
     Checker::FifoOrder,
     Checker::Delays,
@@ -18,13 +19,13 @@ pub(super) const OF_MESSAGES: &[Checker] = &[
     Checker::DeadLetters,
 ];
 
-/// What a message group is judged by takes place while nothing is broken: five seconds after a fault, and
-/// beside another message group that has been held up for a while.
+/// The duration of the load after the last fault. The FIFO checker needs a fault-free period that
+/// starts five seconds after a fault, in which another message group has been blocked for a while.
 const LOAD_AFTER: Duration = Duration::from_secs(14);
 
-/// Plans without a fault of their own, and where that fault is made instead.
+/// The plans that add no new fault, each with the plans that cover its faults.
 pub(super) const LEFT_OUT: &[(&str, &str)] = &[
-    ("nothing", "it breaks nothing"),
+    ("nothing", "injects no fault"),
     ("administration", "kill-leader"),
     ("retried-sends", "kill-leader, pause-leader"),
     ("redelivery", "kill-leader"),
@@ -37,10 +38,11 @@ pub(super) const LEFT_OUT: &[(&str, &str)] = &[
     ("power-cuts", "power-cut-all"),
 ];
 
-/// What a drill needs beside another load.
+/// Adapts a drill to the `messages` load.
 type Change = fn(Drill) -> Drill;
 
-/// Whoever pulls may be some seconds late, and what nobody holds is deleted when the log is this long.
+/// Broker options that retain 8 MiB of log. Pull consumers may lag by several seconds, and
+/// retention deletes every segment that is not pinned once the log reaches this size.
 const LONGER_LOG: &[&str] =
     &["--segment-bytes=262144", "--retention-bytes=8388608", "--retention-interval-ms=500"];
 
@@ -49,7 +51,7 @@ fn under_large_messages(drill: Drill) -> Drill {
     Drill { workloads: large_messages, broker_options, ..drill }
 }
 
-/// Plans that need more than this load.
+/// The plans that need adjustments to run under the `messages` load.
 const OTHERWISE: &[(&str, Change)] = &[
     ("overload", |drill| Drill { workloads: messages_and_flood, ..drill }),
     ("churn", |drill| Drill { workloads: messages_and_churn, ..drill }),
@@ -57,30 +59,32 @@ const OTHERWISE: &[(&str, Change)] = &[
     ("interrupted-snapshot", under_large_messages),
     ("interrupted-sender", under_large_messages),
     ("interrupted-link", under_large_messages),
-    // Two times five seconds at half speed, which the time in the log catches up with by half a percent:
-    // what is due by it comes late by as much, and messages are found at an earlier time.
+    // The clocks run at half speed for 2 × 5 s, and the time in the log catches up by only 0.5 %.
+    // Delayed messages are late by the lost time, and message timestamps are early.
     ("slow-timers", |drill| Drill {
         expect: || Expectations { clock_slack_ms: 6000, late_max_ms: 9000, ..available() },
         ..drill
     }),
 ];
 
-/// Gives `drill`, which is the plan of this name under this load, what else it needs.
+/// Applies the adjustments for `plan` to `drill`, which is that plan under the `messages` load.
 pub(super) fn adjusted(plan: &str, drill: Drill) -> Drill {
     let drill = Drill { load_after: LOAD_AFTER, ..drill };
     let otherwise = OTHERWISE.iter().find(|(name, _)| *name == plan);
     otherwise.map_or(drill, |(_, change)| change(drill))
 }
 
-/// Each with less than it has when it is alone.
+/// Returns the workloads of the `messages` load, each at a lower rate than when it runs alone.
 pub(super) fn messages() -> Vec<Box<dyn Workload>> {
     let queue = Queue { rate_per_s: 12.0, ..Pull::default().queue };
     with(Pull { queue }, DeadLetters::default())
 }
 
-/// The same, and enough bytes for the log to move on. They are pulled: what is received keeps the log. So do
-/// messages that are given back, dead or delayed, for a minute or so, and whoever is to need a snapshot is
-/// away for longer than that.
+/// Returns the `messages` workloads with enough data for retention to truncate the log.
+///
+/// The large messages are pulled, because received messages pin the log. Retried, dead-lettered and
+/// delayed messages also pin it for about a minute, so a follower must be down for longer than that
+/// to need a snapshot.
 fn large_messages() -> Vec<Box<dyn Workload>> {
     let queue = Queue { rate_per_s: 100.0, body_bytes: 4096, ..Pull::default().queue };
     with(Pull { queue }, DeadLetters { max_attempts: 2, ..DeadLetters::default() })
@@ -101,8 +105,8 @@ fn messages_and_flood() -> Vec<Box<dyn Workload>> {
     messages().into_iter().chain([flood]).collect()
 }
 
-/// Those that come and go consume transactions: members that only acknowledge do not change what is to
-/// become of a message there.
+/// Adds consumer churn on the transactions topic, where extra consumers that only acknowledge do
+/// not change the expected outcome of a message.
 fn messages_and_churn() -> Vec<Box<dyn Workload>> {
     let topic = Transactions::default().topics().swap_remove(0);
     let churn: Box<dyn Workload> = Box::new(Churn { topic });
@@ -142,7 +146,7 @@ mod tests {
             assert!(find(&format!("messages-{name}")).is_some(), "{name}");
         }
         for (name, elsewhere) in LEFT_OUT {
-            let left_out = find(name).unwrap_or_else(|| panic!("there is no drill {name}"));
+            let left_out = find(name).unwrap_or_else(|| panic!("unknown drill {name}"));
             let others = elsewhere.split(", ").filter_map(|name| find(&format!("messages-{name}")));
             let others: Vec<Drill> = others.collect();
             assert!(faults(&[left_out]).is_subset(&faults(&others)), "{name}");

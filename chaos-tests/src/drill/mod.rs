@@ -1,4 +1,13 @@
-//! Drills: a cluster, workloads, a plan of faults, and what is expected of it.
+//! Drills: chaos tests that combine a cluster, workloads, a fault plan and checker expectations.
+//!
+//! A [`Drill`] is a static description. [`PLANS`] lists the fault plans with their default
+//! workloads, and a [`Load`] substitutes other workloads. [`find`] and [`suite`] look up drills by
+//! name.
+//!
+//! Running a drill starts the cluster and the workloads, injects one fault at a time, heals the
+//! cluster, waits for the consumers to finish, and reads every replica. The checkers then search
+//! the recorded history for violations. The seed determines the plan and the random choices of
+//! faults and workloads.
 
 mod catalog;
 mod loads;
@@ -22,41 +31,42 @@ use crate::driver::Client;
 use crate::fault::Fault;
 use crate::load::Workload;
 
-/// A plan of faults under a load, before a seed is chosen.
+/// A fault plan combined with workloads. The seed is chosen when the drill runs.
 #[derive(Clone, Copy)]
 pub struct Drill {
-    /// Its name, as in `chaos list`.
+    /// The name shown by `chaos list`.
     pub name: &'static str,
-    /// One sentence: what is done and what must hold.
+    /// One sentence that describes the faults and the property under test.
     pub about: &'static str,
-    /// Servers.
+    /// The number of name servers and brokers.
     pub size: Size,
-    /// What it needs of the machine.
+    /// The capabilities that the machine must have.
     pub needs: &'static [Need],
-    /// Added to each broker's command line.
+    /// Extra command-line options for each broker.
     pub broker_options: &'static [&'static str],
-    /// What applications do meanwhile.
+    /// Creates the workloads that run during the faults.
     pub workloads: fn() -> Vec<Box<dyn Workload>>,
-    /// Whether its faults need these workloads, so that another load runs beside them.
+    /// Whether the faults depend on `workloads`, so that another load is added to them instead of
+    /// replacing them.
     pub keeps_load: bool,
-    /// Those of that other load.
+    /// Creates the workloads of the added load, if `keeps_load` is set.
     pub further_workloads: fn() -> Vec<Box<dyn Workload>>,
-    /// The faults, one after the other. All chance comes from the argument.
+    /// Generates the sequence of faults, using only the given random generator.
     pub plan: fn(&mut ChaCha8Rng) -> Vec<Step>,
-    /// How long the load continues after the last fault, when everything is mended.
+    /// The time for which the workloads continue after the cluster is healed.
     pub load_after: Duration,
-    /// Checkers that must have something to look at, beside the usual ones.
+    /// The checkers that must find operations to check, in addition to the default ones.
     pub requires: &'static [Checker],
-    /// What else the checkers are to demand.
+    /// Returns the remaining checker expectations, such as availability limits.
     pub expect: fn() -> Expectations,
-    /// Whether queues have an order to keep.
+    /// Whether the queue order is checked.
     pub is_ordered: bool,
-    /// Whether its latency limits apply. They need an idle machine, so tests leave this off.
+    /// Whether the latency limits apply. They need an idle machine, so tests leave this off.
     pub benchmark: bool,
 }
 
 impl Drill {
-    /// What the checkers are to demand of a run of it, at all its brokers.
+    /// Returns the checker expectations for a run of this drill, covering all its brokers.
     pub fn expectations(&self) -> Expectations {
         let replicas = (1..=self.size.brokers).map(|id| format!("broker-{id}")).collect();
         let mut expect = Expectations { replicas, benchmark: self.benchmark, ..(self.expect)() };
@@ -68,7 +78,7 @@ impl Drill {
         expect
     }
 
-    /// Its workloads, and the further ones that have other names.
+    /// Returns `workloads` plus the `further_workloads` that have different names.
     fn all_workloads(&self) -> Vec<Box<dyn Workload>> {
         let (mut own, mut further) = ((self.workloads)(), (self.further_workloads)());
         further.retain(|further| own.iter().all(|own| own.name() != further.name()));
@@ -77,36 +87,36 @@ impl Drill {
     }
 }
 
-/// One fault of a plan.
+/// One fault in a plan.
 #[derive(Clone, Copy, Debug)]
 pub struct Step {
-    /// Which.
+    /// The fault to inject.
     pub fault: Fault,
-    /// How long it lasts after it has begun.
+    /// The duration of the fault.
     pub hold: Duration,
-    /// How long the cluster is left alone afterwards.
+    /// The pause after the fault ends.
     pub rest: Duration,
-    /// It ends only when all brokers have caught up.
+    /// Whether the fault ends only when all brokers have caught up.
     pub settles: bool,
 }
 
-/// What a drill can need of the machine.
+/// A capability that a drill requires from the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// A network of its own, whose links can be broken.
+    /// A proxied network whose links can fail.
     Network,
-    /// A disk for each broker, whose power can be cut.
+    /// A file system per broker that can lose power.
     Volumes,
-    /// A library between the processes and the system, for slow disks and wrong clocks.
+    /// The preloaded library that injects disk faults and clock skew.
     Shim,
-    /// An official client, and what builds a program with it.
+    /// An official client and the toolchain that builds its driver.
     Client(Client),
-    /// The program of an earlier version: `RAFTMQ_OLD`.
+    /// The binary of an older version, named by `RAFTMQ_OLD`.
     Older,
 }
 
 impl Need {
-    /// Its name, as in `chaos probe`.
+    /// Returns the name shown by `chaos probe`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Network => "network",

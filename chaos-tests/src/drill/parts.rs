@@ -1,4 +1,4 @@
-//! What drills are made of: steps of a plan, loads, and expectations.
+//! Building blocks for drills: broker options, plan steps, workloads and expectations.
 
 use std::time::Duration;
 
@@ -7,12 +7,13 @@ use crate::check::Expectations;
 use crate::fault::Fault;
 use crate::load::{Admin, Queue, Workload};
 
-/// A follower that was away for some seconds needs a snapshot: for longer than messages are invisible
-/// that it had handed out, since these keep the log.
+/// Broker options that keep the log so short that a follower needs a snapshot after several seconds
+/// of downtime. The downtime must exceed the invisible duration, because in-flight messages pin the
+/// log.
 pub(super) const SHORT_LOG: &[&str] =
     &["--segment-bytes=262144", "--retention-bytes=1048576", "--retention-interval-ms=500"];
 
-/// A producer is asked soon, and not for minutes.
+/// Broker options that start transaction checks early and end them within seconds.
 pub(super) const SHORT_TRANSACTIONS: &[&str] = &[
     "--transaction-timeout-ms=1000",
     "--transaction-check-interval-ms=1000",
@@ -24,13 +25,14 @@ pub(super) fn step(fault: Fault, hold_s: f64, rest_s: f64) -> Step {
     Step { fault, hold, rest, settles: false }
 }
 
-/// For many faults, one as soon as possible after the other, of which none may meet a group that the one before has left
-/// without a spare node.
+/// Returns a step that ends only when all brokers have caught up. In a rapid series of faults, this
+/// ensures that the broker group can tolerate the next failure.
 pub(super) fn settled(fault: Fault, hold_s: f64, rest_s: f64) -> Step {
     Step { settles: true, ..step(fault, hold_s, rest_s) }
 }
 
-/// What is received is acknowledged: otherwise the log keeps it until it has come again.
+/// Returns a workload that acknowledges every delivery, because an abandoned message pins the log
+/// until it is redelivered.
 pub(super) fn consumed_queue() -> Vec<Box<dyn Workload>> {
     vec![Box::new(Queue { body_bytes: 4096, abandon: 0.0, ..Queue::default() })]
 }
@@ -39,39 +41,42 @@ pub(super) fn queue_and_admin() -> Vec<Box<dyn Workload>> {
     vec![Box::new(Queue::default()), Box::new(Admin)]
 }
 
-/// Nothing is broken.
+/// Returns the expectations for a drill without faults.
 pub(super) fn calm() -> Expectations {
     Expectations { faults_min: 0, write_gap_max_ms: Some(5000), ..Expectations::default() }
 }
 
-/// A majority is up all the time, and a dead leader is noticed at once.
+/// Returns the expectations for faults that keep a quorum up, and in which a dead leader is
+/// detected immediately.
 pub(super) fn available() -> Expectations {
     Expectations {
         faults_min: 1,
         ok_sends_per_fault_min: 5,
-        // Usually a fifth of a second; a machine with other work needs more.
+        // The gap is usually 200 ms, but is longer on a busy machine.
         write_gap_max_ms: Some(5000),
         ..Expectations::default()
     }
 }
 
-/// The same, and official clients find another broker for each send.
+/// Extends [`available`]: no send of an official client fails, because the client retries on
+/// another broker.
 pub(super) fn unnoticed() -> Expectations {
     Expectations { sends_may_fail: false, ..available() }
 }
 
-/// A majority is up all the time, but the leader's silence must be waited for.
+/// Returns the expectations for faults that keep a quorum up, but in which the leader's failure is
+/// detected only by a timeout.
 pub(super) fn silent_failure() -> Expectations {
     Expectations { write_gap_max_ms: Some(10_000), ..available() }
 }
 
-/// The same, and no send of a classic client fails. A node without a leader refuses it after 2.5 s, which leaves 0.5 s for
-/// the next attempt: that is a limit of speed.
+/// Extends [`silent_failure`]: no send of a remoting client fails. A node without a leader rejects
+/// a send after 2.5 s, which leaves 0.5 s for the retry, so this applies only to benchmarks.
 pub(super) fn refused_in_time() -> Expectations {
     Expectations { benchmark_requires_all_sends: true, ..silent_failure() }
 }
 
-/// For a while nothing can be acknowledged.
+/// Returns the expectations for faults during which no send can be acknowledged.
 pub(super) fn interrupted() -> Expectations {
     Expectations { faults_min: 1, ok_sends_per_fault_min: 0, ..Expectations::default() }
 }

@@ -1,4 +1,4 @@
-//! Plans of faults, each with a load of its own: a plain queue for most.
+//! The fault plans and their default workloads. Most plans use the `Queue` workload.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ const FIVE: Size = Size { name_servers: 2, brokers: 5 };
 
 const NOTHING: Drill = Drill {
     name: "nothing",
-    about: "No fault at all: the baseline, and what the harness itself costs.",
+    about: "No faults: measures the baseline and the overhead of the harness.",
     size: THREE,
     needs: &[],
     broker_options: &[],
@@ -38,11 +38,11 @@ const NOTHING: Drill = Drill {
     benchmark: false,
 };
 
-/// The drill of the shard `upgrade`. In no suite, since it needs the path of an earlier version.
+/// The drill of the `upgrade` shard. It is in no suite, because it needs an older binary.
 const UPGRADE: Drill = Drill {
     name: "upgrade",
-    about: "Each server goes back to the version in RAFTMQ_OLD and up to this one, then the feature level \
-            rises, under official clients of both protocols: no send fails.",
+    about: "Downgrades each server to RAFTMQ_OLD, upgrades it again, then raises the feature \
+            level: no send of an official gRPC or remoting client fails.",
     needs: &[
         Need::Client(Client::Java),
         Need::Client(Client::ClassicJava),
@@ -62,40 +62,41 @@ const UPGRADE: Drill = Drill {
         let faults = [Fault::Downgrade, Fault::Upgrade, Fault::RaiseLevel];
         faults.map(|fault| step(fault, 3.0, 5.0)).into()
     },
-    // Message groups are judged while nothing is broken.
+    // The FIFO checker needs a fault-free period.
     load_after: Duration::from_secs(10),
     requires: &[Checker::FifoOrder],
     expect: unnoticed,
     ..NOTHING
 };
 
-/// Every plan, in the order of `chaos list`.
+/// All fault plans, in the order of `chaos list`.
 pub const PLANS: &[Drill] = &[
     NOTHING,
     Drill {
         name: "kill-leader",
-        about: "kill -9 of the leader, again and again: nothing is lost, sends go on within a second.",
+        about: "Repeated kill -9 of the leader: nothing is lost, and sends resume within a second.",
         plan: |_| vec![step(Fault::Kill(Target::Leader), 1.5, 4.0); 4],
         expect: available,
         ..NOTHING
     },
     Drill {
         name: "kill-follower",
-        about: "kill -9 of a follower: nobody notices.",
+        about: "kill -9 of a follower: clients are not affected.",
         plan: |_| vec![step(Fault::Kill(Target::Follower), 1.5, 3.0); 4],
         expect: available,
         ..NOTHING
     },
     Drill {
         name: "kill-majority",
-        about: "kill -9 of the leader and another one: no writes until one is back, nothing lost.",
+        about: "kill -9 of the leader and a follower: writes stop until one restarts, and nothing \
+                is lost.",
         plan: |_| vec![step(Fault::Kill(Target::Majority), 2.0, 4.0); 3],
         expect: interrupted,
         ..NOTHING
     },
     Drill {
         name: "kill-all",
-        about: "kill -9 of all brokers at once: everything acknowledged is there afterwards.",
+        about: "kill -9 of all brokers at once: every acknowledged message survives.",
         workloads: queue_and_admin,
         plan: |_| vec![step(Fault::Kill(Target::All), 0.5, 4.0); 4],
         expect: interrupted,
@@ -103,7 +104,7 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "kill-five",
-        about: "Five brokers: kill -9 of majorities, of leaders, of all.",
+        about: "Five brokers: kill -9 of the leader, a follower, a majority or all, at random.",
         size: FIVE,
         plan: |random| {
             let targets = [Target::Leader, Target::Majority, Target::All, Target::Follower];
@@ -115,7 +116,8 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "administration",
-        about: "Topics and groups are made and deleted while leaders die: each is one register.",
+        about: "Creates and deletes topics and groups while leaders are killed: each behaves as a \
+                linearizable register.",
         workloads: queue_and_admin,
         keeps_load: true,
         plan: |_| vec![step(Fault::Kill(Target::Leader), 1.5, 3.0); 4],
@@ -124,7 +126,8 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "churn",
-        about: "Consumers come, go and vanish while leaders die: every message is consumed.",
+        about: "Consumers join, leave and crash while leaders are killed: every message is \
+                consumed.",
         workloads: || {
             let queue = Queue::default();
             let churn = Churn { topic: queue.topic.clone() };
@@ -137,7 +140,7 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "pause-leader",
-        about: "The leader stands still for seconds and wakes up deposed: it serves nothing stale.",
+        about: "Pauses the leader until it is deposed: it serves no stale data after it resumes.",
         workloads: queue_and_admin,
         plan: |_| vec![step(Fault::Pause(Target::Leader), 6.0, 3.0); 3],
         expect: silent_failure,
@@ -145,21 +148,22 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "pause-majority",
-        about: "A majority stands still: no writes, and none is lost.",
+        about: "Pauses a majority: writes stop, and none is lost.",
         plan: |_| vec![step(Fault::Pause(Target::Majority), 2.5, 3.0); 3],
         expect: interrupted,
         ..NOTHING
     },
     Drill {
         name: "rolling-restart",
-        about: "Each broker is restarted as in an upgrade: no send fails.",
+        about: "Restarts one broker at a time, as in an upgrade: no send fails.",
         plan: |_| vec![step(Fault::RollingRestart, 0.0, 3.0); 2],
         expect: available,
         ..NOTHING
     },
     Drill {
         name: "slow-restart",
-        about: "Each broker is restarted, and away for long enough to leave the routes: no send fails.",
+        about: "Restarts one broker at a time, slowly enough that it drops out of the routes: no \
+                send fails.",
         plan: |_| vec![step(Fault::SlowRollingRestart, 0.0, 3.0)],
         expect: unnoticed,
         ..NOTHING
@@ -167,21 +171,23 @@ pub const PLANS: &[Drill] = &[
     UPGRADE,
     Drill {
         name: "restart-storm",
-        about: "Random brokers are killed every second or two.",
+        about: "Kills and restarts a random broker every 0.5 to 3 seconds.",
         plan: |_| vec![step(Fault::RestartStorm, 0.0, 5.0)],
         expect: interrupted,
         ..NOTHING
     },
     Drill {
         name: "name-servers",
-        about: "All name servers are gone for a while, then start empty: clients with routes go on.",
+        about: "Kills all name servers and later restarts them empty: clients with cached routes \
+                keep working.",
         plan: |_| vec![step(Fault::KillNameServers, 6.0, 4.0); 2],
         expect: available,
         ..NOTHING
     },
     Drill {
         name: "isolate-leader",
-        about: "The leader is cut off from everybody: the others elect, it serves nothing stale.",
+        about: "Isolates the leader from all hosts: a new leader is elected, and the old one \
+                serves no stale data.",
         needs: &[Need::Network],
         workloads: queue_and_admin,
         plan: |_| vec![step(Fault::Partition(Cut::Leader), 6.0, 4.0); 3],
@@ -190,7 +196,8 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "partitions",
-        about: "One partition after the other: peers, a follower, each direction alone, name servers.",
+        about: "Partitions the leader from its peers, then a follower, then each direction alone, \
+                then the name servers.",
         needs: &[Need::Network],
         workloads: queue_and_admin,
         plan: |_| {
@@ -201,8 +208,8 @@ pub const PLANS: &[Drill] = &[
                 Cut::LeaderOneWayIn,
                 Cut::NameServers,
             ];
-            // A leader that hears nothing is heard on, until the keep-alive of its connections gives up
-            // after five seconds.
+            // Followers still receive the leader's messages until the keep-alive of its connections
+            // times out after five seconds.
             let hold_s = |cut| if cut == Cut::LeaderOneWayIn { 9.0 } else { 6.0 };
             cuts.map(|cut| step(Fault::Partition(cut), hold_s(cut), 4.0)).into()
         },
@@ -211,7 +218,7 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "bridge-and-ring",
-        about: "Five brokers, of which none or one sees all others: a majority goes on.",
+        about: "Five brokers in bridge and ring partitions: a majority keeps making progress.",
         size: FIVE,
         needs: &[Need::Network],
         plan: |_| {
@@ -234,7 +241,8 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "power-cut-all",
-        about: "All brokers lose their power at once, and what was not flushed: nothing is lost.",
+        about: "All brokers lose power and unflushed data at once: no acknowledged message is \
+                lost.",
         needs: &[Need::Volumes],
         plan: |_| vec![step(Fault::PowerCut(Target::All), 0.3, 4.0); 4],
         expect: interrupted,
@@ -242,7 +250,7 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "power-cut-some",
-        about: "Leader, follower and majority lose their power in turn.",
+        about: "The leader, a follower and a majority lose power, one after another.",
         needs: &[Need::Volumes],
         plan: |_| {
             let targets = [Target::Leader, Target::Follower, Target::Majority, Target::Leader];
@@ -253,8 +261,8 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "damaged-log",
-        about: "A follower's log is damaged while it is down: a torn write is cut off; with any other \
-                damage it joins its group again as a new member.",
+        about: "Corrupts a stopped follower's log: it truncates a torn write, and rejoins as a new \
+                member after any other corruption.",
         plan: |_| {
             let losses = [Loss::TornWrite, Loss::FlippedBit, Loss::CutTail];
             losses.map(|loss| step(Fault::Damage(loss), 1.0, 3.0)).into()
@@ -264,23 +272,23 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "emptied-disk",
-        about: "A follower comes back with an empty disk: a learner first, then a voter.",
+        about: "A follower restarts with an empty disk: it rejoins as a learner, then votes again.",
         plan: |_| vec![step(Fault::Damage(Loss::Emptied), 1.0, 3.0); 2],
         expect: available,
         ..NOTHING
     },
     Drill {
         name: "amnesia",
-        about: "One broker is behind, one loses its disk, the leader dies: a majority is there, and \
-                nobody leads until the one who has everything is back.",
+        about: "One broker lags, one loses its disk, and the leader is killed: the remaining \
+                majority elects no leader until the broker with the full log restarts.",
         plan: |_| vec![step(Fault::Amnesia, 4.0, 4.0); 2],
         expect: interrupted,
         ..NOTHING
     },
     Drill {
         name: "false-candidates",
-        about: "A voter is asked by a candidate with a shorter log, gives its vote to another one, loses \
-                its power at once, and is asked by a third: it votes once, for one that has everything.",
+        about: "A voter rejects a candidate with a shorter log, votes for an up-to-date one, and \
+                loses power immediately: it remembers the term of its vote.",
         needs: &[Need::Volumes],
         plan: |_| vec![step(Fault::FalseCandidates, 0.3, 4.0); 2],
         expect: interrupted,
@@ -288,8 +296,8 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "late-leader",
-        about: "The last word of a leader does not get to its heir, who has a new topic in its log and does \
-                not know yet that it counts: it answers once it does.",
+        about: "A new leader has a topic in its log but has not learned that the entry is \
+                committed: it responds only after it has.",
         needs: &[Need::Network, Need::Shim],
         plan: |_| vec![step(Fault::LateLeader, 0.3, 4.0); 2],
         expect: interrupted,
@@ -297,18 +305,19 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "lagging-node",
-        about: "A follower is away for longer than the log reaches back, gets a snapshot, and leads.",
+        about: "A follower falls behind the start of the log, installs a snapshot, and leads.",
         broker_options: SHORT_LOG,
         workloads: || vec![Box::new(Queue { body_bytes: 2048, ..Queue::default() })],
         keeps_load: true,
-        // It leads for longer than what was handed out before stays invisible: it needs the bodies.
+        // The node leads for longer than the invisible duration, so it must redeliver in-flight
+        // messages, which requires their bodies.
         plan: |_| vec![step(Fault::Lag, 14.0, 12.0)],
         expect: available,
         ..NOTHING
     },
     Drill {
         name: "slow-disk",
-        about: "Each flush of the leader takes 200 ms longer: writes go on.",
+        about: "Each flush of the leader takes 200 ms longer: writes continue.",
         needs: &[Need::Shim],
         plan: |_| vec![step(Fault::SickDisk(Sickness::Slow), 6.0, 4.0)],
         expect: available,
@@ -316,7 +325,7 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "kill-while-flushing",
-        about: "All brokers are killed while flushes take long: nothing acknowledged was in memory.",
+        about: "Kills all brokers during slow flushes: no acknowledged message was only in memory.",
         needs: &[Need::Shim],
         plan: |_| vec![step(Fault::KillWhileFlushing, 0.5, 4.0); 3],
         expect: interrupted,
@@ -324,16 +333,16 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "hung-disk",
-        about: "The leader's flushes do not return: it hands over.",
+        about: "The leader's flushes hang: it transfers leadership.",
         needs: &[Need::Shim],
         plan: |_| vec![step(Fault::SickDisk(Sickness::Hung), 12.0, 5.0)],
-        // Long before the disk is well again.
+        // Failover must complete long before the disk recovers.
         expect: || Expectations { failover_max_ms: Some(8000), ..available() },
         ..NOTHING
     },
     Drill {
         name: "flush-error",
-        about: "The leader's flush fails: it ends before it acknowledges anything more.",
+        about: "The leader's flush fails: it exits without acknowledging anything else.",
         needs: &[Need::Shim],
         plan: |_| vec![step(Fault::SickDisk(Sickness::FlushError), 2.0, 4.0); 2],
         expect: available,
@@ -341,17 +350,18 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "full-disk",
-        about: "The leader's disk is full: it hands over and waits, and goes on by itself with space.",
+        about: "The leader's disk is full: it transfers leadership and recovers when space is \
+                freed.",
         needs: &[Need::Shim],
         plan: |_| vec![step(Fault::SickDisk(Sickness::Full), 12.0, 5.0)],
-        // Long before the disk has space again.
+        // Failover must complete long before space is freed.
         expect: || Expectations { failover_max_ms: Some(8000), ..available() },
         ..NOTHING
     },
     Drill {
         name: "full-disks",
-        about: "The disks of all brokers fill up: messages are refused, consumers get everything that was \
-                acknowledged, and with room messages are taken again.",
+        about: "All disks fill up: sends are rejected, consumers receive every acknowledged \
+                message, and sends resume when space is freed.",
         needs: &[Need::Volumes],
         workloads: consumed_queue,
         keeps_load: true,
@@ -361,11 +371,11 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "tight-disks",
-        about: "The disks have room for some seconds of messages: what was consumed goes before its time, \
-                and none is refused.",
+        about: "The disks hold only seconds of messages: consumed messages are deleted early, and \
+                no send is rejected.",
         needs: &[Need::Volumes],
         broker_options: &["--segment-bytes=1048576"],
-        // More in 25 seconds than there is room for.
+        // In 25 seconds, this writes more than the free space.
         workloads: || {
             vec![Box::new(Queue { body_bytes: 16 << 10, abandon: 0.0, ..Queue::default() })]
         },
@@ -376,7 +386,8 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "clock-jump",
-        about: "The leader's wall clock jumps by an hour, runs fast and slow: nothing comes early.",
+        about: "The leader's wall clock jumps by an hour, then runs fast and slow: nothing is \
+                delivered early.",
         needs: &[Need::Shim],
         plan: |_| {
             let clocks = [Clock::JumpAhead, Clock::JumpBack, Clock::Fast, Clock::Slow];
@@ -387,8 +398,8 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "poison",
-        about: "Strangers send garbage, absurd requests and half ones to every port: nothing ends, \
-                grows or is stored.",
+        about: "Sends garbage, invalid and truncated requests to every port: no server exits, \
+                leaks memory or stores them.",
         plan: |_| {
             let doors = [Door::Client, Door::Peer, Door::Admin, Door::Http, Door::NameServer];
             doors.map(|door| step(Fault::Poison(door), 4.0, 1.0)).into()
@@ -398,25 +409,26 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "slow-timers",
-        about: "All clocks of the leader run at half speed, its leases with them: nothing stale.",
+        about: "The leader's clocks and leases run at half speed: it serves no stale data.",
         needs: &[Need::Shim],
         workloads: queue_and_admin,
         plan: |_| vec![step(Fault::WrongClock(Clock::SlowTimers), 5.0, 3.0); 2],
-        // At the end they jump to the right time, which no monotonic clock does: what was handed out
-        // comes again too early by as much.
+        // When the fault ends, the wall clock jumps forward to the real time, which a monotonic
+        // clock never does. In-flight messages can be redelivered early by the size of the jump.
         expect: || Expectations { clock_slack_ms: 3000, ..available() },
         ..NOTHING
     },
     Drill {
         name: "stale-name-servers",
-        about: "Name servers stand still while the leader changes: the highest term wins.",
+        about: "Pauses the name servers during a leader change: the route with the highest term \
+                wins.",
         plan: |_| vec![step(Fault::StaleNameServers, 2.0, 4.0); 3],
         expect: silent_failure,
         ..NOTHING
     },
     Drill {
         name: "interrupted-snapshot",
-        about: "A follower that needs a snapshot is killed while it arrives, three times: it gets there.",
+        about: "Kills a follower three times while it receives a snapshot: it still catches up.",
         needs: &[Need::Network],
         broker_options: SHORT_LOG,
         workloads: consumed_queue,
@@ -427,7 +439,8 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "interrupted-sender",
-        about: "The leader that sends a snapshot is killed, three times: the follower gets there.",
+        about: "Kills the leader three times while it sends a snapshot: the follower still catches \
+                up.",
         needs: &[Need::Network],
         broker_options: SHORT_LOG,
         workloads: consumed_queue,
@@ -438,7 +451,8 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "interrupted-link",
-        about: "The link that a snapshot comes over is cut, three times: the follower gets there.",
+        about: "Cuts the link three times during a snapshot transfer: the follower still catches \
+                up.",
         needs: &[Need::Network],
         broker_options: SHORT_LOG,
         workloads: consumed_queue,
@@ -449,38 +463,43 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "overload",
-        about: "Thirty times the usual rate for a while: refused or slow, nothing acknowledged is lost.",
+        about: "Sends at 30 times the normal rate: sends are rejected or slow, and no acknowledged \
+                message is lost.",
         workloads: || vec![Box::new(Queue::default()), Box::new(Flood)],
         keeps_load: true,
         plan: |_| vec![step(Fault::Overload, 4.0, 8.0); 2],
-        // All is as before soon after.
+        // Latency must return to normal soon after the overload.
         expect: || Expectations { settling_max_ms: Some(6000), ..available() },
         ..NOTHING
     },
     Drill {
         name: "starved-processor",
-        about: "Each broker gets a fiftieth of a processor: slow, but leaders do not come and go.",
+        about: "Limits each broker to 2 % of a CPU: the cluster is slow, but leadership does not \
+                flap.",
         plan: |_| vec![step(Fault::StarvedProcessor, 7.0, 5.0); 2],
         expect: interrupted,
         ..NOTHING
     },
     Drill {
         name: "starved-memory",
-        about: "A request needs more memory than the leader may have: it ends, the others go on.",
+        about: "Requests exceed the leader's memory limit: it exits, and the other brokers \
+                continue.",
         plan: |_| vec![step(Fault::StarvedMemory, 2.0, 4.0); 3],
         expect: available,
         ..NOTHING
     },
     Drill {
         name: "starved-descriptors",
-        about: "The leader may open nothing more: connected clients go on, then all ports answer.",
+        about: "The leader runs out of file descriptors: connected clients continue, and all ports \
+                respond afterwards.",
         plan: |_| vec![step(Fault::StarvedDescriptors, 5.0, 4.0); 3],
         expect: available,
         ..NOTHING
     },
     Drill {
         name: "starved-log",
-        about: "The leader may open nothing more and needs a new segment: it ends, and says so.",
+        about: "The leader runs out of file descriptors and needs a new segment: it exits with a \
+                storage error.",
         broker_options: &["--segment-bytes=131072"],
         plan: |_| vec![step(Fault::StarvedDescriptors, 5.0, 4.0); 3],
         expect: available,
@@ -488,8 +507,9 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "retried-sends",
-        about: "Sends are repeated with their message id, at once, later, at the same time, while \
-                leaders die and stand still: each is stored once and always answered the same.",
+        about: "Retries sends with the same message id immediately, later and concurrently, while \
+                leaders are killed and paused: each is stored once and always gets the same \
+                response.",
         workloads: || vec![Box::new(Retried)],
         keeps_load: true,
         plan: |_| {
@@ -502,8 +522,8 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "redelivery",
-        about: "Consumers keep messages, give them back and ask for more time while leaders die: \
-                none comes early, each comes again, and is counted.",
+        about: "Consumers abandon, return and extend deliveries while leaders are killed: each \
+                message is redelivered, never early, and its attempts are counted.",
         workloads: || vec![Box::new(Redelivery)],
         keeps_load: true,
         plan: |_| vec![step(Fault::Kill(Target::Leader), 1.5, 8.0); 3],
@@ -512,8 +532,8 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "features",
-        about: "Message groups, delays, transactions, pulling and dead letters all at once, while the \
-                leader dies, then all brokers.",
+        about: "Runs FIFO, delayed and transactional messages, pulls and dead letters at once, and \
+                kills the leader, then all brokers.",
         broker_options: SHORT_TRANSACTIONS,
         workloads: messages,
         plan: |_| {
@@ -528,8 +548,9 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "kills",
-        about: "Leaders, then all brokers, are killed.",
-        // After the first there is time enough to see that nothing is held up.
+        about: "Kills the leader, then all brokers, then the leader again.",
+        // The long pause after the first fault lets the checkers verify that no delivery is
+        // blocked.
         plan: |_| {
             vec![
                 step(Fault::Kill(Target::Leader), 1.5, 15.0),
@@ -542,7 +563,8 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "faults",
-        about: "The leader stands still and is cut off, all lose their power, and each is restarted.",
+        about: "Pauses the leader, partitions it, cuts the power of all brokers, and restarts \
+                each.",
         needs: &[Need::Network, Need::Volumes],
         plan: |_| {
             vec![
@@ -557,7 +579,8 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "leader-kills",
-        about: "Forty leaders are killed, one as soon as the last one is back: for the write gap.",
+        about: "Kills the leader 40 times, each time as soon as all brokers have caught up: \
+                measures the write gap.",
         plan: |random| {
             let holds = (0..40).map(|_| random.random_range(0.3..0.8));
             holds.map(|hold_s| settled(Fault::Kill(Target::Leader), hold_s, 1.0)).collect()
@@ -567,7 +590,7 @@ pub const PLANS: &[Drill] = &[
     },
     Drill {
         name: "power-cuts",
-        about: "All brokers lose their power, twenty-five times: nothing is lost.",
+        about: "All brokers lose power 25 times: nothing is lost.",
         needs: &[Need::Volumes],
         plan: |random| {
             let holds = (0..25).map(|_| random.random_range(0.1..0.5));

@@ -1,4 +1,5 @@
-//! Runs one drill: start, load, break, heal, drain, read everything, judge.
+//! Runs one drill: starts the cluster and the workloads, injects the faults, heals the cluster,
+//! drains the consumers, reads every replica, and checks the history.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -20,30 +21,32 @@ use crate::load::{self, Context, Failures, Workload};
 use crate::report::{FaultWindow, Run};
 use crate::{Unmet, paths, until};
 
-/// Load before the first fault, which later figures are compared with.
+/// The duration of the load before the first fault, which establishes a baseline.
 const WARM_UP: Duration = Duration::from_secs(4);
-/// For clients that are processes to be ready: the slowest runtime, on a busy machine.
+/// The timeout for client processes to get ready. Covers the slowest runtime on a busy machine.
 const START_LIMIT: Duration = Duration::from_secs(120);
-/// For what is being sent to be answered or given up: longer than any client waits.
+/// The timeout for in-flight sends to complete. Longer than any client's request timeout.
 const SENDING_LIMIT: Duration = Duration::from_secs(75);
-/// For consumers to take what is left: longer than two invisible times and a long poll.
+/// The timeout for consuming the backlog. Longer than two invisible durations plus one long poll.
 const DRAIN_LIMIT: Duration = Duration::from_secs(120);
-/// For tasks of workloads to end: longer than any call they make.
+/// The timeout for workload tasks to stop. Longer than any of their requests.
 const END_LIMIT: Duration = Duration::from_secs(40);
 
-/// Where and how a drill is run.
+/// The options for one run of a drill.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Seed of the random generators.
+    /// The seed of the random generators.
     pub seed: u64,
-    /// The run's directory; must not exist.
+    /// The directory for the run's files, which must not exist yet.
     pub directory: PathBuf,
-    /// Added to the environment of each broker.
+    /// Extra environment variables for each broker.
     pub environment: Vec<(String, String)>,
 }
 
-/// Runs `drill` and returns what came of it. An error means that the harness could not do its work; the
-/// cluster's faults are findings.
+/// Runs `drill`, writes its report, and returns the result.
+///
+/// # Errors
+/// Fails only if the harness itself fails. Violations by the cluster are returned as findings.
 pub async fn run(drill: &Drill, options: &Options) -> anyhow::Result<Run> {
     std::fs::create_dir_all(&options.directory)?;
     let recorder = Recorder::create(&options.directory.join("history.jsonl"))?;
@@ -53,7 +56,7 @@ pub async fn run(drill: &Drill, options: &Options) -> anyhow::Result<Run> {
     let stages = Stages { drill, recorder: &recorder, options, failures: &failures };
     let outcome = stages.run(&mut field).await;
     if let Err(error) = &outcome {
-        // What is broken in the cluster shows in the history; this says where it was given up.
+        // The history shows what went wrong in the cluster. This marks where the run was aborted.
         recorder.mark("given_up");
         let logs = options.directory.display();
         eprintln!("{}: {error:#}\n  the servers' logs are in {logs}", drill.name);
@@ -68,7 +71,7 @@ pub async fn run(drill: &Drill, options: &Options) -> anyhow::Result<Run> {
         findings.push(given_up(&error));
     }
     if !failures.all().is_empty() {
-        let note = "an official client did not get through";
+        let note = "an official client failed";
         findings.push(finding("clients", Verdict::Fail, failures.all(), note));
     }
     let verdict = Verdict::worst(findings.iter().map(|finding| finding.verdict));
@@ -86,7 +89,7 @@ pub async fn run(drill: &Drill, options: &Options) -> anyhow::Result<Run> {
     Ok(run)
 }
 
-/// The command that makes a run again.
+/// Returns the command line that repeats the run.
 fn command_line(drill: &Drill, options: &Options) -> String {
     let variables = options.environment.iter().map(|(name, value)| format!("{name}={value} "));
     let variables: String = variables.collect();
@@ -134,7 +137,7 @@ impl Stages<'_> {
 
         let broken = match all_ready {
             true => self.break_it(field).await,
-            false => Err(anyhow::anyhow!("a client was not ready in time")),
+            false => Err(anyhow::anyhow!("timed out waiting for a client to start")),
         };
         let healed = match broken {
             Ok(()) => self.heal(field).await,
@@ -158,7 +161,7 @@ impl Stages<'_> {
         drained?;
         field.cluster.agree().await?;
         let (peers, admins) = (field.cluster.peer_addresses(), field.cluster.admin_addresses());
-        // Twice: the leader may write an entry of its own between two answers.
+        // Sample twice, because the leader may append an internal entry between two responses.
         for _ in 0..2 {
             for (name, peer) in names.iter().zip(&peers) {
                 self.recorder.observe(load::status(peer).await?, Some(name.clone()));
@@ -175,7 +178,7 @@ impl Stages<'_> {
         Ok(())
     }
 
-    /// Makes topics and groups, and writes down what the groups are like.
+    /// Creates the topics and consumer groups, and records the groups' settings in the history.
     async fn make(&self, field: &Field, workloads: &[Box<dyn Workload>]) -> anyhow::Result<()> {
         let topics: Vec<_> = workloads.iter().flat_map(|it| it.make_topics()).collect();
         let groups: Vec<_> = workloads.iter().flat_map(|it| it.make_groups()).collect();
@@ -196,7 +199,7 @@ impl Stages<'_> {
         Ok(())
     }
 
-    /// Everything that should run does, and has caught up.
+    /// Clears all faults, restarts stopped servers, and waits until every broker has caught up.
     async fn heal(&self, field: &mut Field) -> anyhow::Result<()> {
         self.recorder.mark("healed");
         field.heal().await?;
@@ -206,10 +209,10 @@ impl Stages<'_> {
 
     async fn drain(&self, field: &Field, groups: &[String]) -> anyhow::Result<()> {
         self.recorder.mark("drain");
-        until("consumers to take what is left", DRAIN_LIMIT, async || {
+        until("consumers to drain the backlog", DRAIN_LIMIT, async || {
             for group in groups {
                 let left = field.cluster.unconsumed(group).await?;
-                ensure!(left == 0, "{left} messages are not acknowledged by {group}");
+                ensure!(left == 0, "group {group} has {left} unacknowledged messages");
             }
             Ok(())
         })
@@ -219,24 +222,24 @@ impl Stages<'_> {
     }
 }
 
-/// Waits until nobody holds a token any more; whether that came in time.
+/// Waits until all tracked tasks and tokens are gone. Returns `false` on timeout.
 async fn none_left(tracker: &TaskTracker, limit: Duration) -> bool {
     tracker.close();
     tokio::time::timeout(limit, tracker.wait()).await.is_ok()
 }
 
-/// Why a run was given up: the cluster did not do what it must once nothing is broken any more, or
-/// the harness could not do its own work, which says nothing about the cluster.
+/// Converts the error that aborted a run into a finding. A safety or liveness violation fails the
+/// run. A harness error proves nothing about the cluster, so its verdict is unknown.
 fn given_up(error: &anyhow::Error) -> Finding {
     let (checker, verdict, note) = match Unmet::find(error) {
-        Some(Unmet::Wrong(_)) => ("assertion", Verdict::Fail, "it did what it must not"),
-        Some(Unmet::Late(_)) => ("liveness", Verdict::Fail, "it did not do what it must"),
-        None => ("harness", Verdict::Unknown, "the drill could not be carried out"),
+        Some(Unmet::Wrong(_)) => ("assertion", Verdict::Fail, "the cluster violated an assertion"),
+        Some(Unmet::Late(_)) => ("liveness", Verdict::Fail, "the cluster failed to make progress"),
+        None => ("harness", Verdict::Unknown, "the harness failed to run the drill"),
     };
     finding(checker, verdict, vec![format!("{error:#}")], note)
 }
 
-/// What no checker can see in the history.
+/// Builds a finding for violations that no checker can detect in the history.
 fn finding(checker: &str, verdict: Verdict, texts: Vec<String>, note: &str) -> Finding {
     let violation = |text| Violation { text, events: Vec::new() };
     Finding {
@@ -248,21 +251,22 @@ fn finding(checker: &str, verdict: Verdict, texts: Vec<String>, note: &str) -> F
     }
 }
 
-/// Builds what the workloads of a drill need. Before its clock starts, since it may take minutes.
+/// Builds the client drivers that a drill's workloads need. This can take minutes, so call it
+/// before the run's clock starts.
 ///
 /// # Errors
-/// It cannot be built here: nothing can be said about the drill.
+/// Fails if a driver cannot be built on this machine, in which case the drill has no verdict.
 pub fn prepare(drill: &Drill) -> anyhow::Result<()> {
     drill.all_workloads().iter().try_for_each(|workload| workload.prepare())
 }
 
-/// What `raftmq --version` says.
+/// Returns the output of `raftmq --version`.
 pub(crate) fn subject() -> anyhow::Result<String> {
     let version = Command::new(paths::binary()?).arg("--version").output()?;
     Ok(String::from_utf8_lossy(&version.stdout).trim().to_owned())
 }
 
-/// A new directory for a run, in `runs`.
+/// Returns an unused path in `runs` for the directory of a new run.
 pub fn directory(runs: &Path, drill: &str, seed: u64) -> PathBuf {
     let mut number = 0;
     loop {

@@ -1,4 +1,5 @@
-//! The one case in which a node that forgot everything could decide an election.
+//! The amnesia fault: the only scenario in which a node that lost its disk could decide an
+//! election.
 
 use std::time::Duration;
 
@@ -10,16 +11,17 @@ use super::{Effect, Field};
 use crate::disk::damage;
 use crate::must;
 
-/// For writes that only two of three have.
+/// The time during which two of the three brokers accept writes that the third one misses.
 const AHEAD: Duration = Duration::from_secs(2);
-/// For the emptied broker to start, and to vote if it were so wrong.
+/// The time allowed for the wiped broker to start, so that an incorrect vote would be observed.
 const SETTLE: Duration = Duration::from_secs(1);
 
-/// Of three brokers one is away and falls behind, one loses its disk, and then the leader is killed,
-/// who alone has everything: the other two are a majority, and neither may lead until it is back.
+/// Lets one of three brokers fall behind, wipes the second, and kills the leader, which then has
+/// the only complete log. The other two form a majority, but neither may become leader until the
+/// old leader restarts.
 pub(super) async fn amnesia(field: &mut Field, hold: Duration) -> anyhow::Result<Effect> {
     let size = field.cluster.size();
-    ensure!(size == 3, "among {size} brokers others would have everything too");
+    ensure!(size == 3, "the amnesia fault requires 3 brokers, not {size}");
     let leader = field.cluster.leader().await?;
     let behind = Target::Follower.choose(field).await?[0];
     let emptied = 3 - leader - behind;
@@ -43,12 +45,13 @@ pub(super) async fn amnesia(field: &mut Field, hold: Duration) -> anyhow::Result
     let statuses = field.cluster.status().await.unwrap_or_default();
     let usurper = statuses.iter().find(|it| it.role == "leader" && it.term > newest.term);
     let usurper = usurper.map_or(0, |it| it.node_id);
-    must!(usurper == 0, "broker-{usurper} leads without what only {} has", names[leader]);
+    must!(usurper == 0, "broker-{usurper} leads without entries that only {} has", names[leader]);
     field.cluster.restart(leader)?;
     field.cluster.all_caught_up().await?;
     let entries = newest.commit_index.saturating_sub(index);
     let evidence = format!(
-        "{} was {entries} entries behind and {} was empty: nobody led until {} was back",
+        "{} was {entries} entries behind and {} was wiped: no leader was elected until {} \
+         restarted",
         names[behind], names[emptied], names[leader]
     );
     Ok(Effect { is_seen: entries > 0, evidence })

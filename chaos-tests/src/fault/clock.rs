@@ -1,4 +1,4 @@
-//! Faults of clocks: they jump, run fast and run slow.
+//! Clock faults: jumps and drift.
 
 use std::time::Duration;
 
@@ -7,18 +7,19 @@ use crate::disk::shim::{Clocks, Settings};
 
 const HOUR_NS: i64 = 3_600_000_000_000;
 
-/// What the leader's clock does.
+/// A fault of the leader's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Clock {
-    /// It is an hour ahead.
+    /// The wall clock jumps one hour ahead.
     JumpAhead,
-    /// It is an hour behind.
+    /// The wall clock jumps one hour back.
     JumpBack,
-    /// It runs at double speed.
+    /// The wall clock runs at double speed.
     Fast,
-    /// It runs at half speed.
+    /// The wall clock runs at half speed.
     Slow,
-    /// It and all timers run at half speed: a lease ends later for the leader than for the others.
+    /// The wall clock and all timers run at half speed, so a lease expires later on the leader than
+    /// on the followers.
     SlowTimers,
 }
 
@@ -58,5 +59,5 @@ pub(super) async fn wrong(
     tokio::time::sleep(hold).await;
     let reads = shim.counters()?.clock_reads - before;
     shim.reset()?;
-    Ok(Effect { is_seen: reads > 0, evidence: format!("a wrong time was read {reads} times") })
+    Ok(Effect { is_seen: reads > 0, evidence: format!("the skewed clock was read {reads} times") })
 }

@@ -1,14 +1,14 @@
-//! What a broker counts of itself.
+//! Reads Prometheus metrics from a server.
 
 use anyhow::ensure;
 
 use crate::cluster::http_get;
 
-/// The sum over all labels of a counter that the server with this HTTP address shows; 0 when it shows
-/// none.
+/// Returns the sum of the metric `name` over all labels, or 0 if the server at the HTTP address
+/// `address` does not export it.
 pub(super) async fn read_counter(address: &str, name: &str) -> anyhow::Result<f64> {
     let page = http_get(address, "/metrics").await?;
-    ensure!(page.starts_with("HTTP/1.0 200"), "{address} answered {:?}", page.lines().next());
+    ensure!(page.starts_with("HTTP/1.0 200"), "metrics request to {address} returned {:?}", page.lines().next());
     Ok(sum(&page, name))
 }
 

@@ -1,4 +1,4 @@
-//! Faults of disks: power cut, slow, hanging, failing, full, damaged, emptied.
+//! Disk faults: power cuts, slow, hung, failing and full disks, corruption, and disk loss.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::disk::shim::{Counters, Settings};
 use crate::disk::{damage, volume};
 use crate::must;
 
-/// How long a process may take to exit on its own after its disk failed.
+/// The timeout for a process to exit after its disk fails.
 const FENCE_LIMIT: Duration = Duration::from_secs(30);
 
 pub(super) async fn power_cut(
@@ -32,20 +32,20 @@ pub(super) async fn power_cut(
         field.volumes[*broker].remount()?;
         field.cluster.restart(*broker)?;
     }
-    let evidence = format!("{} file systems lost what was not flushed", cut.len());
+    let evidence = format!("{} file systems lost their unflushed data", cut.len());
     Ok(Effect { is_seen: true, evidence })
 }
 
-/// What a disk does wrong while its process runs.
+/// A disk fault that is injected into a running process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sickness {
     /// Each flush takes 200 ms longer.
     Slow,
-    /// Flushes do not return.
+    /// Flushes hang.
     Hung,
-    /// Flushes fail: the process must end, since nobody knows what is on the disk.
+    /// Flushes fail. The process must exit, because the state of the disk is unknown.
     FlushError,
-    /// Writes fail with "no space left": the process waits, and stores and acknowledges nothing.
+    /// Writes fail with `ENOSPC`. The process must wait without storing or acknowledging anything.
     Full,
 }
 
@@ -69,7 +69,7 @@ impl Sickness {
         }
     }
 
-    /// What it did, and how often.
+    /// Returns a description of the fault's effect and the number of occurrences.
     fn done(self, counters: &Counters) -> (&'static str, u64) {
         match self {
             Self::Slow => ("flushes were slow", counters.syncs_delayed),
@@ -89,7 +89,7 @@ pub(super) async fn sick(
     field.begins([leader]);
     let path = field.cluster.data_directory(leader).to_owned();
     let before = field.shims[leader].counters()?;
-    ensure!(before.attached > 0, "the broker runs without the shim");
+    ensure!(before.attached > 0, "the broker has not loaded the shim");
     field.shims[leader].set(&Settings { path, ..sickness.settings() })?;
     tokio::time::sleep(hold).await;
 
@@ -100,23 +100,24 @@ pub(super) async fn sick(
     let (what, after) = sickness.done(&field.shims[leader].counters()?);
     let count = after - sickness.done(&before).1;
     if ended.is_some() {
-        must!(fences, "{} ended although it could wait", field.cluster.name(leader));
+        must!(fences, "{} exited on a recoverable disk fault", field.cluster.name(leader));
         field.cluster.restart(leader)?;
     } else if fences {
-        // A node that keeps running after its disk failed may acknowledge what it does not have.
+        // A node that keeps running after a flush error may acknowledge data that it has lost.
         let name = field.cluster.name(leader);
-        must!(count == 0, "{name} went on although {count} {what}");
+        must!(count == 0, "{name} kept running although {count} {what}");
     }
-    let end = ended.map_or(String::new(), |status| format!("; the process ended: {status}"));
+    let end = ended.map_or(String::new(), |status| format!("; the process exited: {status}"));
     Ok(Effect { is_seen: count > 0, evidence: format!("{count} {what}{end}") })
 }
 
-/// What a flush takes longer than usual: most of the time one is under way, and what came since it
-/// began waits in the memory of the process.
+/// The latency added to each flush. A flush is then almost always in progress, and newer writes
+/// wait in the memory of the process.
 const FLUSH_DELAY_MS: u64 = 150;
 const SLOW_FOR: Duration = Duration::from_millis(1500);
 
-/// What was acknowledged before the kill is in the brokers' files; what waits for its turn must not have been acknowledged.
+/// Kills all brokers while their flushes are slow. Acknowledged writes must be in the brokers'
+/// files, so writes that wait for the next flush must not have been acknowledged.
 pub(super) async fn kill_while_flushing(
     field: &mut Field,
     hold: Duration,
@@ -147,16 +148,17 @@ fn slow_flushes(field: &Field) -> anyhow::Result<u64> {
     field.shims.iter().map(|shim| Ok(shim.counters()?.syncs_delayed)).sum()
 }
 
-/// What happens to the files of a follower while it is down.
+/// A corruption of the files of a stopped follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// Garbage after the last frame, as a write that was under way leaves it: the node continues as before.
+    /// Garbage follows the last frame, as after an interrupted write. The node resumes normally.
     TornWrite,
-    /// The disk is new.
+    /// The data directory is empty, as after a disk replacement.
     Emptied,
-    /// A bit of the log flipped: the node joins its group again as a new one.
+    /// One bit of the log is flipped. The node rejoins the broker group as a new member.
     FlippedBit,
-    /// The end of the log, which it had acknowledged, is gone: the same.
+    /// Acknowledged entries are missing from the end of the log. The node rejoins the broker group
+    /// as a new member.
     CutTail,
 }
 
@@ -178,7 +180,7 @@ pub(super) async fn damage(
 ) -> anyhow::Result<Effect> {
     let broker = Target::Follower.choose(field).await?[0];
     let name = field.cluster.name(broker).to_owned();
-    // A node that lost part of its log joins its group again, as with an empty disk.
+    // A node that lost part of its log rejoins the broker group as if its disk were empty.
     let emptied: Vec<&String> =
         Some(&name).filter(|_| loss != Loss::TornWrite).into_iter().collect();
     field.begins_at(vec![name.clone()], json!({ "emptied": emptied }));
@@ -196,11 +198,11 @@ pub(super) async fn damage(
     tokio::time::sleep(hold).await;
     field.cluster.caught_up(broker).await?;
     if matches!(loss, Loss::FlippedBit | Loss::CutTail) {
-        // What is gone may have been acknowledged: the node must not continue as if it had it.
+        // The lost entries may have been acknowledged, so the node must not resume as a voter.
         let log = field.cluster.log_of(broker)?;
         must!(
             log[log_bytes..].contains("joins its group again"),
-            "{name} votes without its promises: {what}"
+            "{name} resumed voting without rejoining after losing data: {what}"
         );
     }
     Ok(Effect { is_seen: true, evidence: format!("{what}; {name} is a voter again") })

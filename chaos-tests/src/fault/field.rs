@@ -1,4 +1,4 @@
-//! Where faults are made: a cluster, and what it stands on.
+//! The testbed: a cluster and the disks, clocks and network into which faults are injected.
 
 use std::sync::Arc;
 
@@ -17,43 +17,43 @@ use crate::load::Surge;
 use crate::net::Proxy;
 use crate::place::ServerSite;
 
-/// Enough for a drill, small enough to fill.
+/// Large enough for a drill, and small enough to fill.
 const VOLUME_BYTES: u64 = 512 << 20;
 
-/// Where faults are made.
+/// A running cluster and the infrastructure that injects faults into it.
 pub struct Field {
-    // Dropped in this order: processes before what they stand on.
-    /// The processes.
+    // The field order is the drop order: processes stop before their disks and network go away.
+    /// The server processes.
     pub cluster: Cluster,
-    /// By broker, when the drill needs them.
+    /// The shim of each broker. Empty unless the drill requires shims.
     pub shims: Vec<Shim>,
-    /// By broker, when the drill needs them.
+    /// The volume of each broker. Empty unless the drill requires volumes.
     pub volumes: Vec<Volume>,
-    /// Hosts are named as the servers, when the drill needs a network.
+    /// The proxied network, if the drill requires it. Each host has the name of its server.
     pub network: Option<Proxy>,
-    /// When the workload [`crate::load::Flood`] sends.
+    /// The switch that turns the [`crate::load::Flood`] workload on and off.
     pub surge: Arc<Surge>,
-    /// Chance. The only source of it for faults.
+    /// The only source of randomness for faults.
     pub random: ChaCha8Rng,
     recorder: Recorder,
-    /// What is being made.
+    /// The fault in progress.
     fault: Made,
 }
 
-/// A fault, as the history has it.
+/// The description of a fault that is recorded in the history.
 #[derive(Default)]
 struct Made {
     name: String,
-    /// Nodes or links.
+    /// The affected nodes or links.
     targets: Vec<String>,
     parameters: Value,
 }
 
 impl Field {
-    /// Makes what the drill needs, and starts its cluster on it.
+    /// Sets up the network, volumes and shims that the drill requires, and starts its cluster.
     ///
     /// # Errors
-    /// The machine lacks something, or a server did not get ready.
+    /// Fails if the machine lacks a required capability or a server does not become ready.
     pub async fn start(
         drill: &Drill,
         options: &Options,
@@ -103,13 +103,13 @@ impl Field {
         Ok(Self { cluster, shims, volumes, network, surge, random, recorder, fault })
     }
 
-    /// Makes a fault, and writes down when it began, when it ended and what it did.
+    /// Injects the fault of `step`, and records its start, end and effect in the history.
     pub async fn make(&mut self, step: &Step) -> anyhow::Result<()> {
         let name = step.fault.name();
         self.fault = Made { name: name.clone(), ..Made::default() };
-        // On the heap: the code of some faults has large futures.
+        // Boxed because some faults have large futures.
         let made = Box::pin(step.fault.make(self, step.hold)).await;
-        let effect = made.with_context(|| format!("could not {name}"))?;
+        let effect = made.with_context(|| format!("fault {name} failed"))?;
         if step.settles {
             self.cluster.all_caught_up().await?;
         }
@@ -117,14 +117,14 @@ impl Field {
         Ok(())
     }
 
-    /// Writes down that the fault begins, at these brokers.
+    /// Records that the current fault starts on `brokers`.
     pub(super) fn begins(&mut self, brokers: impl IntoIterator<Item = usize>) {
         let name = |broker| self.cluster.name(broker).to_owned();
         let names = brokers.into_iter().map(name).collect();
         self.begins_at(names, json!({}));
     }
 
-    /// The same, at these nodes or links and in this way.
+    /// Records that the current fault starts on the named nodes or links, with `parameters`.
     pub(super) fn begins_at(&mut self, targets: Vec<String>, parameters: Value) {
         (self.fault.targets, self.fault.parameters) = (targets, parameters);
         self.observe(Stage::Begin, None);
@@ -138,7 +138,7 @@ impl Field {
         self.recorder.observe(fault, None);
     }
 
-    /// Undoes everything that a fault may have left, and starts what is down.
+    /// Clears all remaining faults and restarts every server that is down.
     pub async fn heal(&mut self) -> anyhow::Result<()> {
         self.surge.set(false);
         if let Some(network) = &self.network {

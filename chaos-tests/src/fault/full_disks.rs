@@ -1,4 +1,4 @@
-//! The disks of all brokers fill up at the same time, as they do where all store the same.
+//! Fills the disks of all brokers at once, as happens when replicas store the same data.
 
 use std::time::{Duration, Instant};
 
@@ -10,10 +10,10 @@ use super::{Effect, Field};
 use crate::load::{Queue, is_not_found};
 use crate::{must, until};
 
-/// For consumers to take what is left, and for the brokers to notice that there is room.
+/// The timeout for consumers to drain the backlog, and for brokers to detect free space.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// The sum of a counter over all brokers.
+/// Returns the sum of a counter over all brokers.
 async fn count(field: &Field, name: &str) -> anyhow::Result<f64> {
     let mut sum = 0.0;
     for address in field.cluster.http_addresses() {
@@ -22,7 +22,8 @@ async fn count(field: &Field, name: &str) -> anyhow::Result<f64> {
     Ok(sum)
 }
 
-/// Fills all disks up to `spare_bytes` above the brokers' reserve. Returns how many requests were refused within `hold`.
+/// Fills every disk until only the broker's reserve plus `spare_bytes` is free, waits for `hold`,
+/// and returns the number of requests that were rejected in that time.
 async fn fill(field: &mut Field, spare_bytes: u64, hold: Duration) -> anyhow::Result<f64> {
     const REFUSED: &str = "raftmq_requests_refused_total";
     field.begins_at(field.cluster.names(), json!({ "spare_bytes": spare_bytes }));
@@ -30,7 +31,7 @@ async fn fill(field: &mut Field, spare_bytes: u64, hold: Duration) -> anyhow::Re
     for (broker, volume) in field.volumes.iter().enumerate() {
         let address = field.cluster.http_address(broker);
         let reserve = read_counter(&address, "raftmq_disk_reserve_bytes").await? as u64;
-        ensure!(reserve > 0, "{address} does not know its disk");
+        ensure!(reserve > 0, "{address} reports no disk reserve");
         volume.fill(reserve + spare_bytes)?;
     }
     tokio::time::sleep(hold).await;
@@ -38,20 +39,22 @@ async fn fill(field: &mut Field, spare_bytes: u64, hold: Duration) -> anyhow::Re
     Ok(count(field, REFUSED).await? - before)
 }
 
-/// The log has segments that can go, so that nothing needs to be refused.
+/// Leaves little free space. Brokers must delete consumed segments instead of rejecting sends.
 pub(super) async fn making_room(field: &mut Field, hold: Duration) -> anyhow::Result<Effect> {
     let refused = fill(field, 40 << 20, hold).await?;
-    must!(refused == 0.0, "{refused} requests were refused although all was consumed");
-    Ok(Effect { is_seen: true, evidence: "no message was refused".to_owned() })
+    must!(refused == 0.0, "{refused} requests were rejected despite an empty backlog");
+    Ok(Effect { is_seen: true, evidence: "no message was rejected".to_owned() })
 }
 
+/// Leaves almost no free space. Brokers must reject sends but keep serving consumers, and accept
+/// sends again when space is freed.
 pub(super) async fn refusing(field: &mut Field, hold: Duration) -> anyhow::Result<Effect> {
     const TAKEN: &str = "rocketmq_messages_in_total";
     let refused = fill(field, 16 << 10, hold).await?;
     let group = Queue::default().topic;
-    until("consumers to take what is left while the disks are full", LIMIT, async || {
+    until("consumers to drain the backlog on full disks", LIMIT, async || {
         let left = match field.cluster.unconsumed(&group).await {
-            // Another workload runs, whose drain tells whether all is consumed.
+            // The drill runs a different workload, whose backlog the final drain checks.
             Err(error) if is_not_found(&error) => 0,
             left => left?,
         };
@@ -63,14 +66,14 @@ pub(super) async fn refusing(field: &mut Field, hold: Duration) -> anyhow::Resul
         volume.release()?;
     }
     let (begin, before) = (Instant::now(), count(field, TAKEN).await?);
-    until("messages to be taken again", LIMIT, async || {
-        ensure!(count(field, TAKEN).await? > before, "none was taken");
+    until("sends to be accepted again", LIMIT, async || {
+        ensure!(count(field, TAKEN).await? > before, "no send was accepted");
         Ok(())
     })
     .await
-    .context("the disks have room")?;
+    .context("after freeing disk space")?;
     let resumed_ms = begin.elapsed().as_millis();
     let evidence =
-        format!("{refused} messages were refused until {resumed_ms} ms after there was room");
+        format!("{refused} messages were rejected; sends resumed after {resumed_ms} ms");
     Ok(Effect { is_seen: refused > 0.0, evidence })
 }

@@ -1,4 +1,4 @@
-//! What the kernel says of a process, and limits that it puts on one.
+//! Reads the resource usage of processes from `/proc`, and sets their resource limits.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -10,32 +10,32 @@ use tokio_util::sync::CancellationToken;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Bytes of a line of `/proc/<pid>/status` that is given in kB, such as `VmRSS`.
+/// Returns a kB field of `/proc/<pid>/status`, such as `VmRSS`, in bytes.
 pub(super) fn status_bytes(pid: u32, key: &str) -> anyhow::Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(':'));
     let line = line.with_context(|| format!("process {pid} has no {key}"))?;
-    let number = line.split_whitespace().next().context("an empty line")?;
+    let number = line.split_whitespace().next().context("status field has no value")?;
     Ok(number.parse::<u64>()? * 1024)
 }
 
-/// Processor time of all threads of a process so far.
+/// Returns the CPU time that all threads of a process have used.
 pub(super) fn processor_time(pid: u32) -> anyhow::Result<Duration> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    let (_, fields) = stat.rsplit_once(')').context("a process without a name")?;
-    // Fields 14 and 15 of proc(5), in ticks, of which Linux shows a hundred a second.
+    let (_, fields) = stat.rsplit_once(')').context("malformed process stat file")?;
+    // Fields 14 and 15 in proc(5), `utime` and `stime`, count ticks of 10 ms.
     let ticks = fields.split_whitespace().skip(11).take(2).map(str::parse::<u64>);
     let ticks: u64 = ticks.sum::<Result<u64, _>>()?;
     Ok(Duration::from_millis(ticks * 10))
 }
 
-/// Descriptors that a process has open.
+/// Returns the number of open file descriptors of a process.
 pub(super) fn descriptors(pid: u32) -> anyhow::Result<usize> {
     Ok(std::fs::read_dir(format!("/proc/{pid}/fd"))?.count())
 }
 
-/// A limit of a process, as `prlimit` names it (`nofile`, `as`). Only its soft part is touched, which
-/// may be raised again up to the hard one.
+/// A soft resource limit of a process, named as in `prlimit` (`nofile`, `as`). The hard limit is
+/// left unchanged, so that the soft limit can be raised again.
 pub(super) struct SoftLimit {
     pid: u32,
     resource: &'static str,
@@ -43,7 +43,7 @@ pub(super) struct SoftLimit {
 }
 
 impl SoftLimit {
-    /// Sets it to `value`; [`Self::lift`] sets it back.
+    /// Sets the soft limit to `value`. [`Self::lift`] restores the previous value.
     pub fn set(pid: u32, resource: &'static str, value: u64) -> anyhow::Result<Self> {
         let pid_option = format!("--pid={pid}");
         let show = format!("--{resource}");
@@ -53,7 +53,7 @@ impl SoftLimit {
         Ok(limit)
     }
 
-    /// Sets it to what it was. The process must still be there.
+    /// Restores the previous limit. The process must still be running.
     pub fn lift(&self) -> anyhow::Result<()> {
         self.put(&self.before)
     }
@@ -66,13 +66,13 @@ impl SoftLimit {
 
 fn prlimit(arguments: &[&str]) -> anyhow::Result<String> {
     let ran =
-        Command::new("prlimit").args(arguments).output().context("no prlimit (util-linux)")?;
+        Command::new("prlimit").args(arguments).output().context("failed to run prlimit (util-linux)")?;
     let error = String::from_utf8_lossy(&ran.stderr);
     ensure!(ran.status.success(), "prlimit {}: {error}", arguments.join(" "));
     Ok(String::from_utf8_lossy(&ran.stdout).into_owned())
 }
 
-/// Looks at the memory of processes until it is asked.
+/// Tracks the peak resident memory of processes in a background task.
 pub(super) struct MemoryWatch {
     begin: BTreeMap<u32, u64>,
     stop: CancellationToken,
@@ -80,7 +80,7 @@ pub(super) struct MemoryWatch {
 }
 
 impl MemoryWatch {
-    /// Begins to look.
+    /// Records the current memory usage of `pids` and starts sampling.
     pub fn start(pids: impl IntoIterator<Item = u32>) -> Self {
         let sample = |pid: u32| status_bytes(pid, "VmRSS").ok().map(|bytes| (pid, bytes));
         let begin: BTreeMap<u32, u64> = pids.into_iter().filter_map(sample).collect();
@@ -98,7 +98,8 @@ impl MemoryWatch {
         Self { begin, stop, task }
     }
 
-    /// By how much the memory of the process that grew most exceeded what it was at the begin.
+    /// Stops sampling and returns the largest growth of any process from its initial to its peak
+    /// usage.
     pub async fn growth_bytes(self) -> anyhow::Result<u64> {
         self.stop.cancel();
         let most = self.task.await?;

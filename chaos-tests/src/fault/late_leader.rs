@@ -1,4 +1,4 @@
-//! A leader that knows less than what was acknowledged before it led.
+//! Elects a leader whose commit index is behind an operation that was already acknowledged.
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
@@ -24,31 +24,33 @@ use crate::disk::shim::Settings;
 use crate::net::Link;
 use crate::{Unmet, load, must};
 
-/// What flushes of the heir take longer while the topic is made: time to cut the link between the write of its entry and
-/// the answer.
+/// The successor's added flush latency while the topic is created. It leaves time to cut the link
+/// between the write of the entry and the response.
 const HEIR_FLUSH_MS: u64 = 600;
-/// What flushes of the other one take longer afterwards: only after one of them the heir knows what is
-/// committed. Less than what counts as a disk that hangs.
+/// The third broker's added flush latency after its restart. The successor learns the commit index
+/// only after one of these flushes. Below the threshold for a hung disk.
 const OTHER_FLUSH_MS: u64 = 1200;
-/// How long they do so once the heir leads.
+/// The time for which the third broker's flushes stay slow after the successor is elected.
 const LEADS_SLOWLY: Duration = Duration::from_millis(300);
 const CALL_LIMIT: Duration = Duration::from_secs(5);
 const ELECTION_LIMIT: Duration = Duration::from_secs(20);
 const LOOK_INTERVAL: Duration = Duration::from_millis(10);
-/// How often it is tried until the heir leads too early: that takes some luck.
+/// The maximum number of attempts. Electing the successor before it applies the entry is a race.
 const ATTEMPTS_MAX: usize = 4;
 
-/// Who is what.
+/// The broker numbers of the leader, its successor and the third broker.
 struct Roles {
     leader: usize,
     heir: usize,
     other: usize,
 }
 
-/// One broker is down, and the leader creates a topic. Only one follower, the heir, has that entry too, and it
-/// does not learn that the entry is committed. The leader is killed, the broker that was down comes back, and
-/// the heir is elected, since it alone has the whole log; but it does not know yet how much of it is committed.
-/// A client that sends to the topic must not get the answer that the topic does not exist.
+/// Checks that a new leader does not serve requests from stale state.
+///
+/// With one broker down, the leader creates a topic. The remaining follower, the successor, stores
+/// the entry but does not learn that it is committed. The leader is killed and the third broker
+/// restarts. The successor wins the election, because only it has the complete log, but does not
+/// know the commit index yet. A send to the topic must not fail with "topic not found".
 pub(super) async fn late_leader(field: &mut Field, hold: Duration) -> anyhow::Result<Effect> {
     let mut roles = Roles::assign(field).await?;
     field.begins([roles.leader, roles.heir, roles.other]);
@@ -65,19 +67,20 @@ pub(super) async fn late_leader(field: &mut Field, hold: Duration) -> anyhow::Re
     tokio::time::sleep(hold).await;
     roles.mend(field)?;
     let (name, when) = (field.cluster.name(roles.heir), if knew { "after" } else { "before" });
-    let evidence = format!("{name} began to lead {when} it knew of the topic");
+    let evidence = format!("{name} became leader {when} it applied the topic's creation");
     Ok(Effect { is_seen: !knew, evidence })
 }
 
 impl Roles {
     async fn assign(field: &mut Field) -> anyhow::Result<Self> {
-        ensure!(field.cluster.size() == 3, "among more brokers there is more than one heir");
+        ensure!(field.cluster.size() == 3, "the late-leader fault requires 3 brokers");
         let leader = field.cluster.leader().await?;
         let heir = Target::Follower.choose(field).await?[0];
         Ok(Self { leader, heir, other: 3 - leader - heir })
     }
 
-    /// Returns whether the heir knew of the topic when it began to lead.
+    /// Runs the scenario once. Returns whether the successor already had the topic when it became
+    /// leader.
     async fn strike(&self, field: &mut Field) -> anyhow::Result<bool> {
         let to_heir = [Link::new(field.cluster.name(self.leader), field.cluster.name(self.heir))];
         field.cluster.kill(self.other)?;
@@ -104,13 +107,15 @@ impl Roles {
             other.reset().map(|()| knew)
         };
         let (knew, told) = tokio::join!(leading, send(&address, &topic));
-        // Only now: otherwise the heir would get the leader's last request, which says what is committed.
+        // Restoring the link earlier would deliver the old leader's last request, which contains
+        // the commit index.
         links_of(field)?.mend(&to_heir)?;
         let (knew, told) = (knew?, told?);
         let name = field.cluster.name(self.heir);
         must!(
             told != Some(Code::TopicNotFound),
-            "topic {topic} was acknowledged, and the next leader, {name}, did not know it"
+            "the creation of topic {topic} was acknowledged, but the next leader, {name}, reported \
+             it as not found"
         );
         Ok(knew)
     }
@@ -121,14 +126,14 @@ impl Roles {
     }
 }
 
-/// Flushes of a broker's log take longer; those of its vote do not.
+/// Delays the flushes of a broker's log, but not the flushes of its vote.
 fn slow_down(field: &mut Field, broker: usize, sync_delay_ms: u64) -> anyhow::Result<()> {
     let path = damage::newest_segment(field.cluster.data_directory(broker))?;
     let shim = field.shims.get_mut(broker).context("the drill has no shims")?;
     shim.set(&Settings { path, sync_delay_ms, ..Settings::default() })
 }
 
-/// Waits until this text is in the log of a broker, whose flush may still be under way.
+/// Waits until `text` is written to the log in `data`. The flush may still be in progress.
 async fn until_written(data: &Path, text: &str) -> anyhow::Result<()> {
     let (first, begin) = (damage::newest_segment(data)?, Instant::now());
     let length = std::fs::metadata(&first)?.len();
@@ -143,7 +148,7 @@ async fn until_written(data: &Path, text: &str) -> anyhow::Result<()> {
         }
         tokio::time::sleep(LOOK_INTERVAL).await;
     }
-    Err(Unmet::Late(format!("waited {CALL_LIMIT:?} for the entry with topic {text}")).into())
+    Err(Unmet::Late(format!("waited {CALL_LIMIT:?} for the log entry of topic {text}")).into())
 }
 
 async fn create(admin: &str, name: &str) -> anyhow::Result<()> {
@@ -152,7 +157,7 @@ async fn create(admin: &str, name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether a topic is in the state of this very broker.
+/// Returns whether the topic exists in the local state of the broker at `admin`.
 async fn knows(admin: &str, name: &str) -> anyhow::Result<bool> {
     let request = wire::DescribeTopicRequest { name: name.to_owned(), this_node: true };
     match AdminClient::new(channel(admin, CALL_LIMIT)?).describe_topic(request).await {
@@ -170,10 +175,10 @@ async fn until_leading(heir: &mut PeerClient<Channel>) -> anyhow::Result<()> {
             _ => tokio::time::sleep(LOOK_INTERVAL).await,
         }
     }
-    Err(Unmet::Late(format!("waited {ELECTION_LIMIT:?} for the only one that can lead")).into())
+    Err(Unmet::Late(format!("waited {ELECTION_LIMIT:?} for the successor to be elected")).into())
 }
 
-/// Sends a message through a broker until that takes it, or says that there is no such topic.
+/// Retries a send through one broker until it succeeds (`None`) or fails with `TopicNotFound`.
 async fn send(broker: &str, topic: &str) -> anyhow::Result<Option<Code>> {
     let begin = Instant::now();
     loop {
@@ -181,7 +186,7 @@ async fn send(broker: &str, topic: &str) -> anyhow::Result<Option<Code>> {
             Ok(()) => return Ok(None),
             Err(Some(Code::TopicNotFound)) => return Ok(Some(Code::TopicNotFound)),
             Err(_) if begin.elapsed() < ELECTION_LIMIT => tokio::time::sleep(LOOK_INTERVAL).await,
-            Err(code) => bail!("nothing could be sent to topic {topic}: {code:?}"),
+            Err(code) => bail!("failed to send to topic {topic}: {code:?}"),
         }
     }
 }

@@ -1,8 +1,10 @@
-//! Faults: what is broken, on purpose, while a cluster is under load.
+//! The faults that a drill injects into a cluster under load.
 //!
-//! A fault is one function: it chooses nodes or links, says so with `Field::begins`, breaks them, waits, repairs them, and
-//! returns what shows that it had an effect. All chance comes from the seed of the run. What it leaves broken when it fails,
-//! [`Field::heal`] repairs.
+//! Each [`Fault`] is implemented by one function. The function chooses nodes or links, records the
+//! start with `Field::begins`, injects the fault, waits, undoes the fault, and returns evidence of
+//! its effect. Faults run one at a time, and all their randomness derives from the run's seed.
+//!
+//! If a fault function fails midway, [`Field::heal`] undoes its remaining effects.
 
 mod amnesia;
 mod clock;
@@ -33,81 +35,81 @@ pub use self::poison::Door;
 pub use self::process::Target;
 pub use self::snapshot::Interruption;
 
-/// What a fault did.
+/// The observed effect of a fault.
 struct Effect {
-    /// If not, the run proves nothing about the fault.
+    /// Whether the fault had an effect. If not, the run proves nothing about this fault.
     is_seen: bool,
-    /// What shows it.
+    /// A description of the observation, for the report.
     evidence: String,
 }
 
-/// Every kind of fault.
+/// A fault that a drill can inject.
 #[derive(Clone, Copy, Debug)]
 pub enum Fault {
-    /// `kill -9`; at the end the processes are started again, in a random order.
+    /// Kills brokers with SIGKILL, and later restarts them in random order.
     Kill(Target),
-    /// SIGSTOP, and SIGCONT at the end.
+    /// Pauses brokers with SIGSTOP, and later resumes them with SIGCONT.
     Pause(Target),
-    /// Each broker is stopped as an operator does it (SIGTERM) and started again, one after the other.
+    /// Stops one broker at a time with SIGTERM and restarts it.
     RollingRestart,
-    /// The same, and each is away until routes are without it, as when a machine restarts. The next one goes
-    /// when clients have had time to connect again.
+    /// A rolling restart in which each broker stays down until it drops out of the routes, as in a
+    /// reboot. The next broker stops after clients have had time to reconnect.
     SlowRollingRestart,
-    /// Each broker, then each name server, is restarted with the program of an earlier version.
+    /// Restarts each broker, then each name server, with the binary of an older version.
     Downgrade,
-    /// The same with the program of this version.
+    /// Restarts each broker, then each name server, with the binary of the current version.
     Upgrade,
-    /// Each broker is restarted with the highest feature level that its binary accepts, and the
-    /// group must reach that level. In a debug build, this is the test-only level.
+    /// Restarts each broker with the highest feature level that its binary accepts. The broker
+    /// group must reach that level, which is the test-only level in a debug build.
     RaiseLevel,
-    /// A random broker is killed every half second to three seconds and started again at once.
+    /// Kills and immediately restarts a random broker every 0.5 to 3 seconds.
     RestartStorm,
-    /// A follower is away until the others' log does not reach back to what it has; then it must lead.
+    /// Keeps a follower down until it needs a snapshot, then restarts it and makes it the leader.
     Lag,
-    /// All name servers are killed; at the end they start again, knowing nothing.
+    /// Kills all name servers, and later restarts them without routes.
     KillNameServers,
-    /// All name servers stall while another broker becomes leader, and wake up with the old route.
+    /// Pauses all name servers during a leader change, so that they resume with a stale route.
     StaleNameServers,
-    /// Links carry nothing, in silence, as when a switch fails.
+    /// Cuts links without closing their connections, as a failed switch does.
     Partition(Cut),
-    /// All links between the brokers are bad.
+    /// Degrades all links between brokers.
     BadLinks(Trouble),
-    /// What was not flushed is gone, then the process is; at the end it starts again on what is left.
+    /// Discards the unflushed data of brokers, kills them, and later restarts them.
     PowerCut(Target),
-    /// The leader's disk is sick.
+    /// Injects a disk fault into the leader.
     SickDisk(Sickness),
-    /// All brokers are killed while their flushes take long.
+    /// Kills all brokers while their flushes are slow.
     KillWhileFlushing,
-    /// A follower is killed, its files are damaged, and it is started again.
+    /// Kills a follower, corrupts its files, and restarts it.
     Damage(Loss),
-    /// The disks of all brokers fill up until messages are refused; at the end there is room again.
+    /// Fills the disks of all brokers until sends are rejected, and later frees the space.
     FullDisks,
-    /// The disks of all brokers fill up, and the brokers can free space automatically.
+    /// Nearly fills the disks of all brokers, which must free space automatically.
     TightDisks,
-    /// One broker is behind, one loses its disk, and the leader, who alone has everything, is killed.
+    /// Lets one broker lag, wipes another, and kills the leader, which has the only complete log.
     Amnesia,
-    /// A voter is asked by candidates that must not get its vote.
+    /// Sends forged vote requests to a voter, and cuts its power right after it votes.
     FalseCandidates,
-    /// A leader that does not know yet that its last entry counts.
+    /// Elects a leader that has not yet learned that its last entry is committed.
     LateLeader,
-    /// A follower needs a snapshot, whose transfer is interrupted several times.
+    /// Repeatedly interrupts the transfer of a snapshot to a follower.
     InterruptedSnapshot(Interruption),
-    /// The leader's clock is wrong.
+    /// Skews the leader's clock.
     WrongClock(Clock),
-    /// Strangers send garbage to a port of every server.
+    /// Sends malformed and invalid input to one kind of port on every server.
     Poison(Door),
-    /// Many times the usual rate of sends.
+    /// Sends messages at many times the normal rate.
     Overload,
-    /// All brokers run for a small part of the time only.
+    /// Limits all brokers to a small share of a CPU.
     StarvedProcessor,
-    /// The leader may have little more memory than it has, and gets requests that need much.
+    /// Limits the leader's memory to slightly above its current usage, and sends large requests.
     StarvedMemory,
-    /// The leader may open no more files or connections than it has.
+    /// Prevents the leader from opening any more files or connections.
     StarvedDescriptors,
 }
 
 impl Fault {
-    /// Its name in histories and reports: lower case with hyphens.
+    /// Returns the kebab-case name that is used in histories and reports.
     pub fn name(self) -> String {
         let name = match self {
             Self::Kill(target) => return format!("kill-{}", target.name()),
@@ -140,7 +142,7 @@ impl Fault {
         name.to_owned()
     }
 
-    /// Makes it, and undoes it after `hold`.
+    /// Injects the fault, and undoes it after `hold`.
     async fn make(self, field: &mut Field, hold: Duration) -> anyhow::Result<Effect> {
         match self {
             Self::Kill(target) => process::kill(field, target, hold).await,

@@ -1,4 +1,4 @@
-//! Faults of name servers.
+//! Name server faults: kills and pauses.
 
 use std::time::Duration;
 
@@ -8,7 +8,8 @@ use serde_json::json;
 use super::{Effect, Field};
 use crate::until;
 
-/// For the new leader's heartbeats to arrive at a server that wakes up: they come every 2 s.
+/// The timeout for a resumed name server to learn the new leader, which sends a heartbeat every 2
+/// s.
 const AGREE_LIMIT: Duration = Duration::from_secs(10);
 
 pub(super) fn names(field: &Field) -> Vec<String> {
@@ -26,10 +27,10 @@ pub(super) async fn kill(field: &mut Field, hold: Duration) -> anyhow::Result<Ef
     for number in 0..count {
         field.cluster.restart_name_server(number)?;
     }
-    Ok(Effect { is_seen: true, evidence: format!("{count} name servers ended by SIGKILL") })
+    Ok(Effect { is_seen: true, evidence: format!("{count} name servers were killed") })
 }
 
-/// The newest term of which each name server has a route.
+/// Returns the highest term among the routes of each name server.
 async fn terms(field: &Field) -> anyhow::Result<Vec<u64>> {
     let routes = field.cluster.routes().await?;
     let newest =
@@ -37,7 +38,8 @@ async fn terms(field: &Field) -> anyhow::Result<Vec<u64>> {
     Ok(routes.iter().map(|of| newest(of).unwrap_or(0)).collect())
 }
 
-/// The highest term must win, and clients that asked too early must find their way.
+/// Pauses all name servers during a leader change. Afterwards the route with the highest term must
+/// win, and clients that fetched a stale route must recover.
 pub(super) async fn stale(field: &mut Field, hold: Duration) -> anyhow::Result<Effect> {
     let (leader, servers) = (field.cluster.leader().await?, names(field));
     let count = servers.len();
@@ -55,17 +57,17 @@ pub(super) async fn stale(field: &mut Field, hold: Duration) -> anyhow::Result<E
     for number in 0..count {
         field.cluster.signal_name_server(number, "CONT")?;
     }
-    // Whatever they say first: routes go out of date while they are paused, too.
+    // Any first response is acceptable, because routes also expire during the pause.
     let first = terms(field).await?;
     field.cluster.leader().await?;
     let term = field.cluster.term().await?;
-    until("name servers to know the new leader", AGREE_LIMIT, async || {
+    until("name servers to learn the new leader", AGREE_LIMIT, async || {
         let terms = terms(field).await?;
-        ensure!(terms.iter().all(|known| *known >= term), "{terms:?}, not {term}");
+        ensure!(terms.iter().all(|known| *known >= term), "route terms are {terms:?}, expected {term}");
         Ok(())
     })
     .await?;
     let evidence =
-        format!("they stood still in term {old}, said {first:?} when they woke up, then {term}");
+        format!("name servers paused in term {old}, reported {first:?} on resuming, then {term}");
     Ok(Effect { is_seen: term > old, evidence })
 }

@@ -1,4 +1,4 @@
-//! Faults of links: cut, lossy, slow.
+//! Network faults: partitions, and lossy, slow or corrupting links.
 
 use std::time::Duration;
 
@@ -10,24 +10,24 @@ use serde_json::json;
 use super::{Effect, Field};
 use crate::net::{CLIENTS, Counts, Link, Links, Quality, preset};
 
-/// Which links are cut.
+/// The topology of a network partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cut {
-    /// The leader is alone: neither brokers nor name servers nor clients reach it.
+    /// The leader is isolated from all brokers, name servers and clients.
     Leader,
-    /// The leader is cut off from the other brokers; clients still reach it.
+    /// The leader is isolated from the other brokers, but clients still reach it.
     LeaderFromPeers,
-    /// A follower is alone.
+    /// One follower is isolated from all hosts.
     Follower,
-    /// What the leader sends to the other brokers is lost, what they send arrives.
+    /// Only the links from the leader to the followers are cut.
     LeaderOneWayOut,
-    /// What the other brokers send to the leader is lost, what it sends arrives.
+    /// Only the links from the followers to the leader are cut.
     LeaderOneWayIn,
-    /// Two halves that see each other only through one broker.
+    /// The brokers are split into two sides, and one follower still reaches both.
     Bridge,
-    /// Each of five brokers sees its two neighbours only.
+    /// Each of five brokers reaches only its two neighbours.
     Ring,
-    /// Clients reach no name server.
+    /// Clients cannot reach any name server.
     NameServers,
 }
 
@@ -61,7 +61,7 @@ impl Cut {
             Self::LeaderOneWayIn => preset::one_way(&followers, &[&leader]),
             Self::Bridge => {
                 let (left, right) = followers.split_at(followers.len() / 2);
-                let (_, right) = right.split_first().context("no bridge")?;
+                let (_, right) = right.split_first().context("too few followers for a bridge")?;
                 let mut left = left.to_vec();
                 left.push(&leader);
                 preset::partition(&[&left, right])
@@ -77,7 +77,7 @@ impl Cut {
 }
 
 pub(super) fn links_of(field: &Field) -> anyhow::Result<&Links> {
-    Ok(field.network.as_ref().context("the drill has no network of its own")?.links())
+    Ok(field.network.as_ref().context("the drill has no proxied network")?.links())
 }
 
 pub(super) async fn partition(
@@ -92,19 +92,19 @@ pub(super) async fn partition(
     links.cut(&cut)?;
     tokio::time::sleep(hold).await;
     links.mend(&cut)?;
-    // Of each direction of each connection the first data; what follows waits behind it.
+    // Only the first chunk of each stream is counted, because later chunks queue behind it.
     let held = links.counts(&cut)?.held - before;
-    Ok(Effect { is_seen: held > 0, evidence: format!("cut links held {held} streams") })
+    Ok(Effect { is_seen: held > 0, evidence: format!("the partition blocked {held} streams") })
 }
 
-/// What is wrong with a link that still carries something.
+/// A fault of a link that still delivers data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trouble {
-    /// Data is lost, and late when it comes at last.
+    /// Data is lost and arrives late, after a retransmission.
     Lossy,
-    /// Data takes long, each time another one.
+    /// Data arrives with a variable delay.
     Slow,
-    /// Flipped bits that checksums of the network do not show.
+    /// Bits flip without being detected by network checksums.
     Corrupt,
 }
 
@@ -128,7 +128,7 @@ impl Trouble {
         }
     }
 
-    /// How often it did its work.
+    /// Returns how often this fault affected data.
     fn count(self, counts: &Counts) -> u64 {
         match self {
             Self::Lossy => counts.lost,
@@ -154,5 +154,5 @@ pub(super) async fn bad_links(
     tokio::time::sleep(hold).await;
     links.reset(&bad)?;
     let count = trouble.count(&links.counts(&bad)?) - before;
-    Ok(Effect { is_seen: count > 0, evidence: format!("{count} pieces of data were affected") })
+    Ok(Effect { is_seen: count > 0, evidence: format!("{count} chunks were affected") })
 }

@@ -1,4 +1,4 @@
-//! What one broker says to another, said by the harness.
+//! Lets the harness call the peer service that brokers use among themselves.
 
 use std::time::Duration;
 
@@ -11,13 +11,13 @@ use crate::cluster::channel;
 
 const CALL_LIMIT: Duration = Duration::from_secs(2);
 
-/// The peer service of a broker. Connects when it is needed.
+/// Returns a lazily connected client for a broker's peer service.
 pub(super) fn peer(field: &Field, broker: usize) -> anyhow::Result<PeerClient<Channel>> {
     let address = &field.cluster.peer_addresses()[broker];
     Ok(PeerClient::new(channel(address, CALL_LIMIT)?))
 }
 
-/// How a broker sees itself.
+/// Returns the status that a broker reports for itself.
 pub(super) async fn status(
     peer: &mut PeerClient<Channel>,
 ) -> anyhow::Result<wire::NodeStatusResponse> {

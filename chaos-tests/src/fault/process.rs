@@ -1,4 +1,4 @@
-//! Faults of processes: killed, paused, restarted.
+//! Process faults: kills, pauses and restarts.
 
 use std::time::{Duration, Instant};
 
@@ -9,20 +9,20 @@ use rand::seq::SliceRandom;
 use super::{Effect, Field};
 use crate::process::is_stopped;
 
-/// How long a machine is away that restarts: until routes are without its broker.
+/// The downtime of a simulated reboot, long enough for the broker to drop out of the routes.
 pub(super) const AWAY: Duration = Duration::from_secs(8);
 const STORM_KILLS: usize = 12;
 
-/// Whom a fault is about; chosen when it begins.
+/// The brokers that a fault affects. They are selected when the fault starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// Who leads then.
+    /// The current leader.
     Leader,
-    /// One that does not lead.
+    /// A random follower.
     Follower,
-    /// The leader and as many others as make a majority.
+    /// The leader and enough random followers to form a majority.
     Majority,
-    /// Everybody.
+    /// All brokers.
     All,
 }
 
@@ -36,7 +36,7 @@ impl Target {
         }
     }
 
-    /// Broker numbers.
+    /// Returns the numbers of the selected brokers.
     pub(super) async fn choose(self, field: &mut Field) -> anyhow::Result<Vec<usize>> {
         let size = field.cluster.size();
         if self == Self::All {
@@ -73,7 +73,7 @@ pub(super) async fn kill(
         field.cluster.restart(*broker)?;
     }
     let all = killed.len();
-    let evidence = format!("{running} of {all} processes ended by SIGKILL");
+    let evidence = format!("{running} of {all} processes were killed");
     Ok(Effect { is_seen: running == all, evidence })
 }
 
@@ -94,7 +94,7 @@ pub(super) async fn pause(
         field.cluster.signal(*broker, "CONT")?;
     }
     let all = paused.len();
-    let evidence = format!("{stopped} of {all} processes stood still, as the kernel says");
+    let evidence = format!("the kernel reported {stopped} of {all} processes as stopped");
     Ok(Effect { is_seen: stopped == all, evidence })
 }
 
@@ -105,15 +105,16 @@ pub(super) async fn rolling_restart(
 ) -> anyhow::Result<Effect> {
     let all = field.cluster.size();
     field.begins(0..all);
-    // gRPC connects again after pauses that grow up to the time that a broker was away. Operators wait for 35 s.
+    // gRPC's reconnect backoff grows to at most the broker's downtime, so pause for that long. In
+    // production, operators wait 35 s.
     let restarted = restart_brokers(field, away, away).await?;
     tokio::time::sleep(hold).await;
-    let evidence = format!("{restarted} of {all} brokers have new processes");
+    let evidence = format!("{restarted} of {all} brokers were restarted");
     Ok(Effect { is_seen: restarted == all, evidence })
 }
 
-/// Restarts each broker in turn: it is down for `away`, and the next one stops `pause` after it has caught up. Returns how
-/// many have new processes.
+/// Restarts one broker at a time, and returns the number of brokers with a new process id. Each
+/// broker stays down for `away`, and the next one stops `pause` after it has caught up.
 pub(super) async fn restart_brokers(
     field: &mut Field,
     away: Duration,
@@ -124,7 +125,7 @@ pub(super) async fn restart_brokers(
         if broker > 0 {
             tokio::time::sleep(pause).await;
         }
-        let before = field.cluster.pid(broker).context("it is down")?;
+        let before = field.cluster.pid(broker).context("the broker is down")?;
         field.cluster.stop(broker).await?;
         tokio::time::sleep(away).await;
         field.cluster.restart(broker)?;
@@ -146,17 +147,18 @@ pub(super) async fn restart_storm(field: &mut Field) -> anyhow::Result<Effect> {
     Ok(Effect { is_seen: true, evidence: format!("{STORM_KILLS} processes were killed") })
 }
 
-/// Kills a broker, and returns how far it had applied.
+/// Kills a broker and returns its last applied index.
 pub(super) async fn take_away(field: &mut Field, broker: usize) -> anyhow::Result<u64> {
     let applied_index = field.cluster.status_of(broker).await?.applied_index;
     field.cluster.kill(broker)?;
     Ok(applied_index)
 }
 
-/// For the log to move on, in the slowest drill.
+/// Long enough for the log to be purged in the slowest drill.
 const OUTRUN_LIMIT: Duration = Duration::from_secs(120);
 
-/// Waits until the leader's log does not reach back to `applied_index`, but not forever. Where it begins.
+/// Waits until the leader has purged the entry after `applied_index`, or until a timeout. Returns
+/// the first index of the leader's Raft log.
 pub(super) async fn outrun(field: &Field, applied_index: u64) -> anyhow::Result<u64> {
     let begin = Instant::now();
     loop {
@@ -181,6 +183,7 @@ pub(super) async fn lag(field: &mut Field, hold: Duration) -> anyhow::Result<Eff
     field.cluster.lead(broker).await?;
     let name = field.cluster.name(broker);
     let evidence =
-        format!("{name} had applied {applied} when the log began at {first_index}; then it led");
+        format!("{name} had applied index {applied} when the log started at {first_index}; it then \
+             became leader");
     Ok(Effect { is_seen: first_index > applied + 1, evidence })
 }

@@ -1,4 +1,4 @@
-//! The transfer of a snapshot is interrupted: its receiver dies, its sender dies, its link breaks.
+//! Interrupts snapshot transfers by killing the receiver or the sender, or by cutting the link.
 
 use std::fs::Metadata;
 use std::path::PathBuf;
@@ -12,14 +12,14 @@ use super::process::{Target, outrun, take_away};
 use super::{Effect, Field};
 use crate::net::Link;
 
-/// What breaks while a snapshot arrives.
+/// The way in which a snapshot transfer is interrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Interruption {
-    /// `kill -9` of the follower that needs it.
+    /// Kills the follower that receives the snapshot.
     Receiver,
-    /// `kill -9` of the leader that sends it.
+    /// Kills the leader that sends the snapshot.
     Sender,
-    /// The links between the two.
+    /// Cuts the links between the follower and the other brokers.
     Link,
 }
 
@@ -33,19 +33,20 @@ impl Interruption {
     }
 }
 
-/// How often it is tried.
+/// The maximum number of interruptions per fault.
 const TIMES: usize = 3;
-/// The transfer takes seconds at this speed, so that the points are different ones.
+/// The link bandwidth. It stretches the transfer to seconds, so that interruptions hit different
+/// stages.
 const BYTES_PER_S: u64 = 768 << 10;
-/// After a transfer has begun.
+/// The maximum delay from the start of a transfer to its interruption.
 const DELAY_MS_MAX: u64 = 1200;
-/// How many of them are interrupted as soon as all has arrived, while it is installed.
+/// The probability that an interruption waits for the whole snapshot and hits its installation.
 const INSTALLED_SHARE: f64 = 0.4;
-/// Until one begins, after what interrupted the last one is mended.
+/// The timeout for a transfer to start after the previous interruption ends.
 const BEGIN_LIMIT: Duration = Duration::from_secs(15);
 
-/// A follower is away for longer than the log reaches back; what then happens to the snapshot it
-/// gets is interrupted several times, each at a random point. It must get there all the same.
+/// Keeps a follower down until it needs a snapshot, then interrupts the transfer several times at
+/// random points. The follower must still catch up.
 pub(super) async fn interrupted(
     field: &mut Field,
     interruption: Interruption,
@@ -54,7 +55,7 @@ pub(super) async fn interrupted(
     let broker = Target::Follower.choose(field).await?[0];
     let brokers = 0..field.cluster.size();
     match interruption {
-        // Who leads, and so is killed, changes with each time.
+        // The leader changes after each kill, so any broker may be affected.
         Interruption::Sender => field.begins(brokers.clone()),
         Interruption::Receiver | Interruption::Link => field.begins([broker]),
     }
@@ -62,7 +63,7 @@ pub(super) async fn interrupted(
     tokio::time::sleep(hold).await;
     outrun(field, applied_index).await?;
 
-    // All links between the node and the other brokers: any of these may send the snapshot.
+    // Throttle the links to all other brokers, because any of them may send the snapshot.
     let own = field.cluster.name(broker);
     let others = brokers.filter(|other| *other != broker).map(|other| field.cluster.name(other));
     let links: Vec<Link> =
@@ -79,7 +80,8 @@ pub(super) async fn interrupted(
         }
         let delay = Duration::from_millis(field.random.random_range(0..DELAY_MS_MAX));
         let is_late = field.random.random_bool(INSTALLED_SHARE);
-        // The first transfer is interrupted at once, because a small snapshot arrives within a second.
+        // The first transfer is interrupted at once, because a small snapshot arrives within a
+        // second.
         let waits = !hits.is_empty();
         if waits && is_late {
             transfer.arrived().await;
@@ -92,17 +94,18 @@ pub(super) async fn interrupted(
     field.cluster.caught_up(broker).await?;
     let (name, count, hits_at) = (field.cluster.name(broker), hits.len(), hits.join(", "));
     let evidence = format!(
-        "{name} had applied {applied_index}; its snapshot was interrupted {count} times: {hits_at}"
+        "{name} had applied index {applied_index}; its snapshot was interrupted {count} times: \
+         {hits_at}"
     );
     Ok(Effect { is_seen: count > 0, evidence })
 }
 
-/// The transfer of a snapshot to a node, and of the segments that it fetches afterwards.
+/// The transfer of a snapshot to a node, including the segments that the node fetches afterwards.
 struct Transfer {
     broker: usize,
-    /// Where the node keeps what has arrived.
+    /// The directory in which the node stages the incoming snapshot.
     incoming: PathBuf,
-    /// Where it writes the segment that it is fetching.
+    /// The directory in which the node stages the segment that it is fetching.
     repair: PathBuf,
 }
 
@@ -115,8 +118,9 @@ impl Transfer {
         self.incoming.join("COMPLETE").exists()
     }
 
-    /// Waits until a transfer has begun. False: none did, since the node needs none any more. Over its slow link
-    /// it may not catch up before the fault is over.
+    /// Waits for a transfer to start. Returns `false` if the node catches up or the wait times out.
+    /// Both mean that it needs no further snapshot; the throttled link may prevent it from catching
+    /// up.
     async fn begun(&self, field: &Field) -> bool {
         let begin = Instant::now();
         while begin.elapsed() < BEGIN_LIMIT {
@@ -131,7 +135,7 @@ impl Transfer {
         false
     }
 
-    /// Waits until everything is there, or the transfer has come to nothing.
+    /// Waits until the snapshot has fully arrived or the transfer is aborted.
     async fn arrived(&self) {
         let begin = Instant::now();
         while self.incoming.join("ID").exists()
@@ -142,10 +146,10 @@ impl Transfer {
         }
     }
 
-    /// How far it is; absent: it is over.
+    /// Describes the progress of the transfer, or returns `None` if it has ended.
     fn progress(&self) -> Option<String> {
         if self.is_complete() {
-            return Some("while it was installed".to_owned());
+            return Some("during installation".to_owned());
         }
         if !self.is_under_way() {
             return None;
@@ -157,7 +161,7 @@ impl Transfer {
         Some(format!("after {} KiB", bytes >> 10))
     }
 
-    /// Returns how far the transfer was.
+    /// Interrupts the transfer and returns its progress at that moment.
     async fn interrupt(
         &self,
         field: &mut Field,
@@ -168,14 +172,14 @@ impl Transfer {
         match interruption {
             Interruption::Receiver => {
                 field.cluster.kill(self.broker)?;
-                // Looked at when nothing can change it any more.
+                // Read the progress after the kill, when it can no longer change.
                 let progress = self.progress();
                 field.cluster.restart(self.broker)?;
                 Ok(progress)
             }
             Interruption::Sender => {
                 let leader = field.cluster.leader().await?;
-                ensure!(leader != self.broker, "the follower leads");
+                ensure!(leader != self.broker, "the snapshot receiver is the leader");
                 let progress = self.progress();
                 field.cluster.kill(leader)?;
                 tokio::time::sleep(down).await;

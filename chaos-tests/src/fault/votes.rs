@@ -1,8 +1,8 @@
-//! Candidates that must not get a vote.
+//! Tests Raft's voting rules with forged vote requests.
 //!
-//! What a vote is worth shows only when two stand for election at the very wrong moments, which clusters
-//! do hardly ever. So here the harness stands itself: it says to a voter what another member of the group
-//! might have said, and the voter cannot tell the difference.
+//! Voting bugs surface only when two elections overlap at exactly the wrong moment, which rarely
+//! happens in a real cluster. The harness therefore acts as the candidate and sends requests that
+//! the voter cannot distinguish from a real member's.
 
 use std::time::Duration;
 
@@ -19,21 +19,22 @@ use super::{Effect, Field};
 use crate::disk::volume;
 use crate::{must, until};
 
-/// For a voter whose leader is gone to give somebody its vote.
+/// The timeout for a voter to become willing to vote after its leader dies.
 const VOTE_LIMIT: Duration = Duration::from_secs(10);
 const START_LIMIT: Duration = Duration::from_secs(20);
 
-/// All but one broker are killed. Its vote is asked for by one whose log is shorter, which must not get it;
-/// then by one whose log is as long, and as soon as that has it the voter loses its power. Once it is back, it
-/// must remember the vote.
+/// Kills all brokers but one, and requests the survivor's vote. The voter must reject a candidate
+/// with a shorter log. It then votes for an up-to-date candidate and immediately loses power. After
+/// the restart, it must remember the vote.
 pub(super) async fn false_candidates(field: &mut Field, hold: Duration) -> anyhow::Result<Effect> {
-    ensure!(field.cluster.size() == 3, "more brokers would elect without the voter");
+    // More brokers could elect a leader without the voter.
+    ensure!(field.cluster.size() == 3, "the false-candidates fault requires 3 brokers");
     let voter = Target::Follower.choose(field).await?[0];
     let candidates = [(voter + 1) % 3, (voter + 2) % 3];
     field.begins([voter, candidates[0], candidates[1]]);
     field.cluster.kill_several(&candidates)?;
     let term = Voter::new(field, voter).await?.give(candidates[0] as u64 + 1).await?;
-    // At once: whatever is flushed next may take the vote along.
+    // Cut the power immediately, because any later flush could persist the vote as a side effect.
     let pid = field.cluster.pid(voter).context("the voter is down")?;
     volume::power_cut(&[&field.volumes[voter]], &[pid])?;
     field.cluster.kill(voter)?;
@@ -41,48 +42,49 @@ pub(super) async fn false_candidates(field: &mut Field, hold: Duration) -> anyho
 
     field.volumes[voter].remount()?;
     field.cluster.restart(voter)?;
-    // Alone it votes for nobody: what it remembers is all that another candidate could meet.
+    // Without peers the voter cannot vote again, so its term is exactly what it persisted.
     let Voter { name, term: known, .. } = Voter::new(field, voter).await?;
     must!(
         known >= term,
-        "{name} voted in term {term}, and after a power cut it knows of term {known} only"
+        "{name} voted in term {term}, but restarted in term {known} after a power cut"
     );
     for broker in candidates {
         field.cluster.restart(broker)?;
     }
-    let evidence = format!("{name} lost its power and not its vote in term {term}");
+    let evidence = format!("{name} kept its vote in term {term} across a power cut");
     Ok(Effect { is_seen: true, evidence })
 }
 
-/// A broker, as others of its group speak to it.
+/// A peer client for the broker whose vote is requested.
 struct Voter {
     name: String,
     client: PeerClient<Channel>,
     addressee: MetadataValue<Ascii>,
-    /// The last one it had heard of when it was first asked.
+    /// The broker's term when this client was created.
     term: u64,
 }
 
 impl Voter {
     async fn new(field: &Field, broker: usize) -> anyhow::Result<Self> {
         let (name, mut client) = (field.cluster.name(broker).to_owned(), peer(field, broker)?);
-        let answering = format!("{name} to answer");
+        let answering = format!("{name} to respond");
         let status = until(&answering, START_LIMIT, async || status(&mut client).await).await?;
         let (group_id, node_id) = (status.group_id, status.node_id);
         let addressee = format!("{group_id:016x}/{node_id}/{}", status.volume_id).parse()?;
         Ok(Self { name, client, addressee, term: status.term })
     }
 
-    /// Makes it vote for `candidate`, once it does not believe in its leader any more. Returns the term.
+    /// Waits until the voter is willing to vote, checks that it rejects a shorter log, and obtains
+    /// its vote for `candidate`. Returns the term of the vote.
     async fn give(&mut self, candidate: u64) -> anyhow::Result<u64> {
         let name = self.name.clone();
         let ready = format!("{name} to be ready to vote");
         let given = until(&ready, VOTE_LIMIT, async || {
             let known = self.ask(candidate, 0, None, true).await?;
-            let log = known.last_log_id.context("its log is empty")?;
-            let term = known.vote.context("it has no vote")?.term + 1;
+            let log = known.last_log_id.context("the voter's log is empty")?;
+            let term = known.vote.context("the voter has no stored vote")?.term + 1;
             let would = self.ask(candidate, term, Some(log), true).await?;
-            ensure!(would.granted, "it still believes in a leader");
+            ensure!(would.granted, "the voter still follows a leader");
             Ok((term, log))
         });
         let (term, log) = given.await?;
@@ -90,12 +92,13 @@ impl Voter {
         let answer = self.ask(candidate, term, Some(shorter), false).await?;
         must!(
             !answer.granted,
-            "{name} voted in term {term} for a broker whose log ends at {}, its own ends at {}",
+            "{name} voted in term {term} for a candidate whose last log index {} is below the \
+             voter's {}",
             shorter.index,
             log.index
         );
         let answer = self.ask(candidate, term, Some(log), false).await?;
-        ensure!(answer.granted, "{name} voted for nobody in term {term}");
+        ensure!(answer.granted, "{name} rejected an up-to-date candidate in term {term}");
         Ok(term)
     }
 

@@ -1,38 +1,40 @@
-//! Operations that another program did, and wrote down with the times of the machine's monotonic clock:
-//! official clients, which are processes of their own.
+//! Operations of the official clients, which run in separate processes. They are timed with the
+//! machine's monotonic clock and merged into the history later.
 
 use std::collections::BTreeSet;
 
 use super::{Action, Event, Phase};
 
-/// One operation.
+/// A completed operation that was timed outside the recorder.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Foreign {
-    /// When it began: of the monotonic clock of the machine, in nanoseconds.
+    /// The invocation time, in nanoseconds on the machine's monotonic clock.
     pub begin_ns: u64,
-    /// When it ended.
+    /// The completion time, in nanoseconds on the machine's monotonic clock.
     pub end_ns: u64,
-    /// What was begun.
+    /// The action at invocation.
     pub begun: Action,
-    /// The same with what the answer told.
+    /// The action at completion, including the fields from the response.
     pub ended: Action,
-    /// How it ended: `ok`, `fail` or `unknown`.
+    /// The outcome: `ok`, `fail` or `unknown`.
     pub phase: Phase,
-    /// Why it failed or is unknown.
+    /// The error of a `fail` or `unknown` outcome.
     pub error: Option<String>,
 }
 
-/// The lines of `operations`, each before that of its end. A process does one operation at a time,
-/// so each takes one that is free by then, or the `next` number. Times are as given.
+/// Converts each operation into an invocation event and a completion event, keeping the timestamps.
+///
+/// A process runs one operation at a time, so each operation reuses an idle process or allocates a
+/// new one from `next`.
 pub(super) fn lines(mut operations: Vec<Foreign>, next: &mut u32) -> Vec<Event> {
     operations.sort_by_key(|operation| operation.begin_ns);
-    // By when they are free.
+    // Processes, ordered by the time at which they become idle.
     let mut processes = BTreeSet::new();
     let mut lines = Vec::with_capacity(2 * operations.len());
     for operation in operations {
         let Foreign { begin_ns, begun, ended, phase, error, .. } = operation;
         let end_ns = operation.end_ns.max(begin_ns);
-        // At the very same moment the order of lines would be left to chance.
+        // The comparison is strict, because events with equal timestamps have no defined order.
         let free = processes.first().copied().filter(|(free_ns, _)| *free_ns < begin_ns);
         let process = match free {
             Some((free_ns, process)) => {
@@ -80,7 +82,8 @@ mod tests {
             .filter(|line| line.phase == Phase::Invoke)
             .map(|line| (line.time_ns, line.process))
             .collect();
-        // The third begins when the second has ended just then, so it takes the first one's place.
+        // The third operation starts exactly when the second ends, so it reuses the process of the
+        // first.
         assert_eq!(of_begins, [(0, 7), (10, 8), (30, 7)]);
         assert_eq!(next, 9);
     }

@@ -1,13 +1,16 @@
-//! What happened in a run: one line of JSON for each thing that somebody did or saw.
+//! The history of a run: one line of JSON per event, modeled on Jepsen histories.
 //!
-//! An operation is two lines: `invoke` when it began, and `ok`, `fail` or `unknown` when it ended, of
-//! the same process. *fail* is said only of what certainly did not happen; a timeout or a broken
-//! connection is *unknown*, and such an operation may take effect at any later time. A process does
-//! one operation at a time. Observations (the state of a node, what a replica has stored, a fault)
-//! are single `info` lines.
+//! An operation consists of two events of the same logical process: an `invoke`, and a completion
+//! that is `ok`, `fail` or `unknown`. A process runs one operation at a time. `fail` means that the
+//! operation definitely had no effect. A timeout or a broken connection is `unknown`, and the
+//! operation may still take effect at any later time.
 //!
-//! Order is that of `time_ns`, the monotonic clock of the harness, which is also the order of lines.
-//! Clocks of nodes are never used.
+//! An observation, such as a node's status, a stored message or a fault, is a single `info` event.
+//!
+//! Events are ordered by `time_ns`, which comes from the monotonic clock of the harness and matches
+//! the line order. The clocks of the nodes are never used.
+//!
+//! [`Recorder`] writes a history from any number of tasks, and [`read`] loads one from a file.
 
 mod foreign;
 mod recorder;
@@ -20,130 +23,132 @@ use serde::{Deserialize, Serialize};
 pub use self::foreign::Foreign;
 pub use self::recorder::{Operation, Recorder, monotonic_ns};
 
-/// One line.
+/// One event of a history, stored as one line of JSON.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Event {
-    /// Position in the history, from 0.
+    /// The 0-based index of the event in the history.
     pub index: u64,
-    /// Nanoseconds since the run began.
+    /// The time since the start of the run, in nanoseconds.
     pub time_ns: u64,
-    /// Milliseconds since 1970, to find the place in a log.
+    /// Unix time in milliseconds, for correlating the event with server logs.
     pub wall_ms: u64,
-    /// Who did it: each does one operation at a time. 0 is the harness itself.
+    /// The logical process, which runs one operation at a time. Process 0 is the harness.
     pub process: u32,
-    /// Begin, end or observation.
+    /// Whether the event is an invocation, a completion or an observation.
     pub phase: Phase,
-    /// What was done or seen. Of an `invoke`, the fields that only an answer can fill are absent.
+    /// The operation or observation. An invocation omits the fields that come from the response.
     #[serde(flatten)]
     pub action: Action,
-    /// The node that was asked, or that the observation is about.
+    /// The node that received the request, or that was observed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// Why it failed or is unknown.
+    /// The error of a `fail` or `unknown` completion.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
 
-/// Where in an operation a line stands.
+/// The type of an event: invocation, completion or observation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
-    /// It begins.
+    /// The operation started.
     Invoke,
-    /// It took effect.
+    /// The operation took effect.
     Ok,
-    /// It certainly did not, and never will.
+    /// The operation definitely had no effect, and never will.
     Fail,
-    /// Nobody knows; it may yet.
+    /// The outcome is indeterminate: the operation may have taken effect, or may do so later.
     Unknown,
-    /// An observation.
+    /// The event is an observation and not part of an operation.
     Info,
 }
 
-/// What was done or seen. `value` is the body of a message, different for each send of a run.
-#[allow(missing_docs, reason = "most fields are what they are called")]
+/// An operation or an observation. `value` is a message body, which is unique within a run.
+#[allow(missing_docs, reason = "most field names are self-explanatory")]
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "f", rename_all = "snake_case")]
 pub enum Action {
-    /// A message is sent.
+    /// A producer sends a message.
     Send {
         topic: String,
         value: String,
-        /// The id the client gave it; a repetition of the send has the same.
+        /// The message ID that the client assigned. A retry of the send has the same ID.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         message_id: Option<String>,
-        /// Its place in the queue, as acknowledged.
+        /// The queue offset from the acknowledgement.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         offset: Option<u64>,
-        /// What is to become of it.
+        /// The message type.
         #[serde(default, skip_serializing_if = "Kind::is_normal")]
         kind: Kind,
     },
-    /// Messages are received; the answer has the deliveries.
+    /// A consumer receives messages. The completion lists the deliveries.
     Receive {
         group: String,
         topic: String,
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         deliveries: Vec<Delivery>,
-        /// For how long the messages are invisible to others, in milliseconds.
+        /// The time for which the messages are invisible to other consumers, in milliseconds, or 0
+        /// if unknown.
         #[serde(default)]
         invisible_ms: u64,
-        /// A receive that repeats another one has the same, and may bring the same deliveries.
+        /// An ID shared by a receive and its retries, which may return the same deliveries.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         attempt_id: Option<String>,
     },
-    /// A client says to which lite topics it subscribes.
+    /// A client sets its lite topic subscriptions.
     Subscribe {
         group: String,
-        /// The topic whose lite topics these are.
+        /// The parent topic of the lite topics.
         topic: String,
-        /// All that it subscribes to from then on.
+        /// The complete new set of subscribed lite topics.
         lite_topics: Vec<String>,
     },
-    /// A delivery is acknowledged: the group is done with the message.
+    /// A consumer acknowledges a delivery, which completes the message for its group.
     Ack {
         group: String,
         topic: String,
         value: String,
-        /// Of which attempt the receipt is.
+        /// The delivery attempt that the receipt handle belongs to.
         attempt: u32,
     },
-    /// A delivery is to be invisible to others for another time, counted from when that takes effect.
+    /// A consumer changes the invisible time of a delivery.
     ChangeInvisible {
         group: String,
         topic: String,
         value: String,
-        /// Of which attempt the receipt is.
+        /// The delivery attempt that the receipt handle belongs to.
         attempt: u32,
-        /// For how long, in milliseconds.
+        /// The new invisible time in milliseconds, counted from when the change takes effect.
         invisible_ms: u64,
     },
-    /// A consumer gives up on a delivery: the message is to be a dead letter of its group.
+    /// A consumer forwards a delivered message to the dead-letter topic of its group.
     DeadLetter {
         group: String,
         topic: String,
         value: String,
-        /// Of which attempt the receipt is.
+        /// The delivery attempt that the receipt handle belongs to.
         attempt: u32,
     },
-    /// A delayed message is taken back, by the handle that its producer was given.
+    /// A producer recalls a delayed message, using the recall handle from the send response.
     Recall { topic: String, value: String },
-    /// A producer decides about a half message.
+    /// A producer commits or rolls back a half message.
     EndTransaction {
         topic: String,
         value: String,
         commit: bool,
-        /// Whether the broker had asked.
+        /// Whether the decision is the response to a transaction check.
         checked: bool,
-        /// Whether it failed by a broker's word, rather than because none was reached.
+        /// Whether a broker rejected the request, as opposed to no broker being reachable.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         refused: bool,
     },
-    /// A broker asks a producer about a half message.
+    /// A broker sends a transaction check for a half message to a producer.
     Check { topic: String, value: String },
-    /// How many half messages of a topic wait for a decision, as operators are told.
+    /// The number of undecided half messages in a topic, as reported to operators.
     Undecided { topic: String, count: u64 },
-    /// Messages are read from a place that the client keeps itself; nothing is handed out.
+    /// A consumer reads messages from an offset that it tracks itself. No message becomes in
+    /// flight.
     Pull {
         group: String,
         topic: String,
@@ -154,83 +159,83 @@ pub enum Action {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         next_offset: Option<u64>,
     },
-    /// A client that pulls says how far it is.
+    /// A pull consumer commits its offset.
     UpdateOffset {
         group: String,
         topic: String,
         queue_id: u32,
-        /// Everything before it is consumed.
+        /// The committed offset. All messages below it are consumed.
         offset: u64,
     },
-    /// A client that pulls asks how far its group is.
+    /// A pull consumer queries the committed offset of its group.
     GetOffset {
         group: String,
         topic: String,
         queue_id: u32,
-        /// The answer. Absent: the group has never said.
+        /// The offset in the response, or `None` if the group has never committed one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         offset: Option<u64>,
     },
-    /// How a consumer group was made.
+    /// The settings with which a consumer group was created.
     Group {
         group: String,
-        /// Deliveries after which a message is a dead letter.
+        /// The number of delivery attempts after which a message is dead-lettered.
         max_attempts: u32,
-        /// Whether messages of a message group come one after the other.
+        /// Whether the messages of a message group are delivered in order.
         fifo: bool,
     },
-    /// A topic or group is made, deleted or looked at.
+    /// An admin creates, deletes or reads a topic or a consumer group.
     Admin {
         kind: String,
         name: String,
         /// `create`, `delete` or `read`.
         verb: String,
-        /// Whether it existed: before the change, or when it was read. `create` that found it, and
-        /// `delete` that did not, changed nothing.
+        /// Whether the object existed before the operation. Creating an existing object or deleting
+        /// a missing object has no effect.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         existed: Option<bool>,
     },
-    /// One message that a replica has in a queue, read at `node` itself.
+    /// A message in a queue of the replica on `node`, read directly from that node.
     Stored { topic: String, queue_id: u32, offset: u64, value: String, message_id: String },
-    /// Retention has deleted what lay before `min_offset`.
+    /// Retention has deleted the messages below `min_offset`.
     Trimmed { topic: String, queue_id: u32, min_offset: u64 },
-    /// What `node` says of itself.
+    /// The Raft status that `node` reports.
     Status {
         term: u64,
         /// `leader`, `candidate`, `follower`, `learner` or `stopped`.
         role: String,
-        /// Whom it believes to lead; 0: nobody.
+        /// The ID of the leader known to the node, or 0 if none is known.
         leader_id: u64,
-        /// Up to where it knows the log committed.
+        /// The highest log index that the node knows to be committed.
         commit_index: u64,
-        /// Up to where it has applied the log.
+        /// The highest log index that the node has applied.
         applied_index: u64,
-        /// Running hash of everything applied.
+        /// The running hash of the applied state changes.
         state_hash: u64,
     },
     /// A fault begins or ends.
     Fault {
-        /// Its name, as in `chaos list`.
+        /// The name of the fault, as shown by `chaos list`.
         name: String,
-        /// Nodes or links it is about.
+        /// The affected nodes or links.
         targets: Vec<String>,
         stage: Stage,
-        /// At the end: whether it had any effect.
+        /// Whether the fault had an effect. Only the end event has a value.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         bit: Option<bool>,
-        /// What shows that it had (or not).
+        /// The evidence that the fault did or did not have an effect.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         evidence: Option<String>,
         #[serde(default)]
         parameters: serde_json::Value,
     },
-    /// A part of the run begins: `warm_up`, `faults`, `healed`, `stop`, `drain`,
-    /// `drained`, `end`.
+    /// The start of a phase of the run: `warm_up`, `faults`, `healed`, `stop`, `drain`, `drained`
+    /// or `end`. The mark `given_up` means that the run was aborted.
     Mark { what: String },
 }
 
 impl Action {
-    /// A send, with as much as is known of it.
+    /// Creates a send action. `message_id` and `offset` are `None` if they are not known.
     pub fn send(
         topic: &str,
         value: &str,
@@ -242,58 +247,59 @@ impl Action {
     }
 }
 
-/// Begin or end of a fault.
+/// The boundary of a fault that an event records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Stage {
-    /// From here on.
+    /// The fault was injected.
     Begin,
-    /// Until here.
+    /// The fault was healed.
     End,
 }
 
-/// One message handed to a consumer.
+/// One message delivered to a consumer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delivery {
-    /// Its body.
+    /// The message body.
     pub value: String,
-    /// Its id.
+    /// The message ID.
     pub message_id: String,
-    /// How many times it was handed out, this one included.
+    /// The delivery attempt, starting at 1.
     pub attempt: u32,
-    /// The queue, if the client tells.
+    /// The queue ID, if the client exposes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue_id: Option<u32>,
-    /// Its place in the queue, if the client tells.
+    /// The queue offset, if the client exposes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offset: Option<u64>,
 }
 
-/// What is to become of a message.
+/// The type of a message, which determines when it is delivered.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
-    /// It is delivered.
+    /// A message that is deliverable immediately.
     #[default]
     Normal,
-    /// It is delivered after those of its message group that were sent before it.
+    /// A message that is delivered after all earlier messages of its message group.
     Fifo {
         /// The message group.
         message_group: String,
     },
-    /// It is delivered to those who subscribe to its lite topic, after those that were sent to that before.
+    /// A message that is delivered in send order to the subscribers of its lite topic.
     Lite {
         /// The lite topic.
         lite_topic: String,
     },
-    /// It is delivered when it is due.
+    /// A message that is delivered when it is due.
     Delay {
-        /// Milliseconds since 1970, by the clock of the harness.
+        /// The due time, as Unix time in milliseconds on the clock of the harness.
         due_ms: u64,
     },
-    /// It is delivered when its producer says so.
+    /// A transactional message, which is delivered after its producer commits it.
     Half {
-        /// How long the broker is to wait before it asks, in milliseconds. 0: as the broker does.
+        /// The delay before the first transaction check in milliseconds, or 0 for the broker's
+        /// default.
         recovery_ms: u64,
     },
 }
@@ -304,7 +310,10 @@ impl Kind {
     }
 }
 
-/// Reads a history. The last line may be incomplete after a crash; any other fault is an error.
+/// Reads a history file, ignoring an incomplete last line left by a crash.
+///
+/// # Errors
+/// Returns an error if the file cannot be read or a complete line is not a valid event.
 pub fn read(path: &Path) -> anyhow::Result<Vec<Event>> {
     let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
     let whole = text.rfind('\n').map_or("", |end| &text[..end]);

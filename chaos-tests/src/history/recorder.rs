@@ -1,4 +1,4 @@
-//! Writes a history while it happens.
+//! Records the history of a run in memory and in a file.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -14,14 +14,14 @@ use super::foreign::{self, Foreign};
 use super::{Action, Event, Phase};
 use crate::cluster::now_ms;
 
-/// Takes events from many tasks; each goes to the file at once and is kept for the checkers.
-/// Cheap to clone.
+/// Records events from concurrent tasks, writing each to the history file and keeping it in memory
+/// for the checkers. Clones share the same history.
 #[derive(Clone)]
 pub struct Recorder(Arc<Mutex<Inner>>);
 
 struct Inner {
     begin: Instant,
-    /// The same moment, as other programs see it.
+    /// The instant `begin` as a `CLOCK_MONOTONIC` reading, which other processes can compare with.
     begin_monotonic_ns: u64,
     begin_wall_ms: u64,
     path: PathBuf,
@@ -31,7 +31,7 @@ struct Inner {
     failed: Option<std::io::Error>,
 }
 
-/// An operation that began. Dropped without an end, it stays open: unknown.
+/// An invoked operation. If it is dropped without a completion, its outcome is unknown.
 #[must_use]
 pub struct Operation {
     recorder: Recorder,
@@ -39,7 +39,7 @@ pub struct Operation {
 }
 
 impl Recorder {
-    /// Writes to `path`, which must not exist.
+    /// Creates a recorder that writes to `path`, which must not exist.
     pub fn create(path: &Path) -> anyhow::Result<Self> {
         let file = File::create_new(path).with_context(|| path.display().to_string())?;
         let (begin, begin_monotonic_ns) = one_moment();
@@ -55,34 +55,34 @@ impl Recorder {
         }))))
     }
 
-    /// A number for somebody who will do operations, one at a time.
+    /// Allocates the ID of a logical process, which must run one operation at a time.
     pub fn process(&self) -> u32 {
         let mut inner = self.0.lock();
         inner.next_process += 1;
         inner.next_process - 1
     }
 
-    /// An operation of `process` begins.
+    /// Records the invocation of an operation by `process`.
     pub fn invoke(&self, process: u32, action: Action, node: Option<String>) -> Operation {
         self.write(process, Phase::Invoke, action, node, None);
         Operation { recorder: self.clone(), process }
     }
 
-    /// Something was seen at `node`.
+    /// Records an observation, optionally of a specific `node`.
     pub fn observe(&self, action: Action, node: Option<String>) {
         self.write(0, Phase::Info, action, node, None);
     }
 
-    /// A part of the run begins.
+    /// Records the start of a phase of the run.
     pub fn mark(&self, what: &str) {
         self.observe(Action::Mark { what: what.to_owned() }, None);
     }
 
-    /// Adds what another program did and wrote down itself. Each line goes where it belongs in time,
-    /// and the file is rewritten.
+    /// Merges operations that were timed outside the recorder into the history, in time order, and
+    /// rewrites the file.
     ///
     /// # Errors
-    /// The file could not be written; what it held before is still there.
+    /// Returns an error if the new file cannot be written. The existing file is left intact.
     pub fn merge(&self, operations: Vec<Foreign>) -> anyhow::Result<()> {
         let mut inner = self.0.lock();
         let mut lines = foreign::lines(operations, &mut inner.next_process);
@@ -108,14 +108,14 @@ impl Recorder {
         Ok(())
     }
 
-    /// Everything so far. Flushed to the file before.
+    /// Flushes the file and returns all events recorded so far.
     ///
     /// # Errors
-    /// The file could not be written: the history is not complete.
+    /// Returns an error if a write has failed, in which case the file is incomplete.
     pub fn events(&self) -> anyhow::Result<Vec<Event>> {
         let mut inner = self.0.lock();
         if let Some(error) = inner.failed.take() {
-            return Err(error).context("the history could not be written");
+            return Err(error).context("failed to write the history");
         }
         inner.file.flush()?;
         Ok(inner.events.clone())
@@ -129,7 +129,7 @@ impl Recorder {
         node: Option<String>,
         error: Option<String>,
     ) {
-        // Under the lock, so that the order of lines is that of the clock.
+        // Read the clock under the lock, so that the line order matches the timestamps.
         let mut inner = self.0.lock();
         let event = Event {
             index: inner.events.len() as u64,
@@ -144,7 +144,7 @@ impl Recorder {
         let written = serde_json::to_writer(&mut inner.file, &event)
             .map_err(std::io::Error::from)
             .and_then(|()| inner.file.write_all(b"\n"));
-        // A fault must find what came before it in the file, should it take the harness along.
+        // Flush at faults and marks, so that earlier events survive if a fault kills the harness.
         let written = match event.action {
             Action::Fault { .. } | Action::Mark { .. } => written.and_then(|()| inner.file.flush()),
             _ => written,
@@ -156,14 +156,15 @@ impl Recorder {
     }
 }
 
-/// Of the machine's monotonic clock: `System.nanoTime()` and `time.monotonic_ns()` of a client in
-/// another language give the same.
+/// Returns `CLOCK_MONOTONIC` in nanoseconds. Java's `System.nanoTime()` and Python's
+/// `time.monotonic_ns()` read the same clock.
 pub fn monotonic_ns() -> u64 {
     let now = clock_gettime(ClockId::Monotonic);
     now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64
 }
 
-/// The same moment by both names of the clock: nobody else ran between the two readings.
+/// Reads the clock both as an `Instant` and in nanoseconds, and retries if the thread was preempted
+/// between the two readings.
 fn one_moment() -> (Instant, u64) {
     loop {
         let moment = (Instant::now(), monotonic_ns());
@@ -174,17 +175,17 @@ fn one_moment() -> (Instant, u64) {
 }
 
 impl Operation {
-    /// It took effect; `action` is complete now.
+    /// Records that the operation took effect. `action` includes the fields from the response.
     pub fn ok(self, action: Action, node: Option<String>) {
         self.recorder.write(self.process, Phase::Ok, action, node, None);
     }
 
-    /// It certainly did not.
+    /// Records that the operation definitely had no effect.
     pub fn fail(self, action: Action, error: String) {
         self.recorder.write(self.process, Phase::Fail, action, None, Some(error));
     }
 
-    /// Nobody knows.
+    /// Records that the outcome of the operation is indeterminate.
     pub fn unknown(self, action: Action, error: String) {
         self.recorder.write(self.process, Phase::Unknown, action, None, Some(error));
     }

@@ -1,5 +1,5 @@
-//! Topics and groups are made, deleted and looked at through any node: each must behave as one
-//! register does, under any leader.
+//! The admin workload: creates, deletes and reads topics and consumer groups through random nodes.
+//! Each name must behave as a linearizable register across leader changes.
 
 use std::time::Duration;
 
@@ -17,13 +17,13 @@ use crate::history::Action;
 
 const TIMEOUT: Duration = Duration::from_secs(4);
 const NAMES: usize = 4;
-/// The checker's work grows with what is concurrent at one name.
+/// Limits the concurrent operations per name, which determine the checker's running time.
 const PAUSE: Duration = Duration::from_millis(40);
 
-/// Operators at work at the same time.
+/// The number of concurrent admin clients.
 const OPERATORS: u64 = 4;
 
-/// The workload.
+/// A workload that creates, deletes and reads topics and consumer groups.
 #[derive(Clone, Copy, Debug)]
 pub struct Admin;
 
@@ -61,7 +61,7 @@ async fn operate(context: Context, mut random: ChaCha8Rng) {
         };
         let operation = context.recorder.invoke(process, action(None), Some(address.clone()));
         let called = tokio::time::timeout(TIMEOUT, call(&address, kind, verb, &name)).await;
-        match called.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time"))) {
+        match called.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out"))) {
             Ok(()) => operation.ok(action(Some(verb != "create")), Some(address)),
             Err(status) => match (status.code(), verb) {
                 (Code::AlreadyExists, "create") => {
@@ -73,7 +73,8 @@ async fn operate(context: Context, mut random: ChaCha8Rng) {
                 (_, "read") => operation.fail(action(None), status.to_string()),
                 _ => {
                     operation.unknown(action(None), status.to_string());
-                    // It may still be under way, and a process does one thing at a time.
+                    // The operation may still be pending, and a history process runs only one at a
+                    // time.
                     process = context.recorder.process();
                 }
             },

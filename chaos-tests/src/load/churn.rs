@@ -1,4 +1,4 @@
-//! Consumers that come and go: some take leave, some just vanish with messages in their hands.
+//! The churn workload: short-lived consumers that leave cleanly or crash with messages in flight.
 
 use std::time::Duration;
 
@@ -10,13 +10,13 @@ use super::member::Member;
 use super::queue::receive;
 use super::{Context, Workload};
 
-/// Members at a time.
+/// The number of concurrent consumers.
 const MEMBERS: u64 = 4;
 
-/// The workload: further members of a group that another workload consumes with.
+/// A workload that adds short-lived consumers to the consumer group of another workload.
 #[derive(Clone, Debug)]
 pub struct Churn {
-    /// The topic, and the group of the same name.
+    /// The name of both the topic and the consumer group.
     pub topic: String,
 }
 
@@ -45,7 +45,7 @@ async fn come_and_go(topic: String, context: Context, mut random: ChaCha8Rng) {
         let leaving = member.another();
         let life = Duration::from_millis(random.random_range(500..4000));
         let receiving = receive(member, 0.1, ChaCha8Rng::seed_from_u64(random.random()));
-        // Cut off in the middle of whatever it does.
+        // The timeout cancels the consumer in the middle of any operation.
         let is_cut_off = tokio::time::timeout(life, receiving).await.is_err();
         if is_cut_off && random.random_bool(0.5) {
             leaving.leave().await;

@@ -1,8 +1,10 @@
-//! A group that allows three deliveries, and messages that are never acknowledged: some run out of time,
-//! some are given back at once. The others are acknowledged, some not at the first time. Another group
-//! reads the dead letters, as one would read any topic.
+//! The dead-letter workload. Its consumer group allows three delivery attempts by default.
 //!
-//! The checker is `dead_letters`.
+//! Some messages are never acknowledged: their invisible duration expires, or the consumer returns
+//! them for a retry. The others are acknowledged, though not always on the first attempt. A second
+//! group consumes the dead-letter topic like any other topic.
+//!
+//! The `dead_letters` checker verifies the history.
 
 use std::time::Duration;
 
@@ -16,18 +18,18 @@ use super::member::Member;
 use super::queue::send_all;
 use super::{Context, Queue, Workload};
 
-/// A message that is given back comes again after this.
+/// The delay before a returned message is redelivered.
 const GIVEN_BACK: Duration = Duration::from_millis(500);
 
-/// Members of the group.
+/// The number of consumers in the group.
 const MEMBERS: u64 = 6;
 
-/// The workload.
+/// A workload whose consumers let some messages become dead letters.
 #[derive(Clone, Debug)]
 pub struct DeadLetters {
-    /// What is sent, and where to. Its consumers are not used.
+    /// The topic and the producer settings. The consumer settings are ignored.
     pub queue: Queue,
-    /// Deliveries after which a message is a dead letter.
+    /// The number of delivery attempts after which a message is dead-lettered.
     pub max_attempts: u32,
 }
 
@@ -88,14 +90,14 @@ impl Workload for DeadLetters {
     }
 }
 
-/// What is to become of a message.
+/// The consumer's treatment of a message, derived from its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fate {
-    /// It is acknowledged.
+    /// The consumer acknowledges the message.
     Taken,
-    /// Its time runs out, each time.
+    /// The consumer lets every delivery expire.
     Forgotten,
-    /// It is given back, each time.
+    /// The consumer returns every delivery for a retry.
     GivenBack,
 }
 
@@ -114,7 +116,8 @@ async fn consume(mut member: Member, max_attempts: u32, mut random: ChaCha8Rng) 
             match fate(&delivery.seen.value) {
                 Fate::Forgotten => (),
                 Fate::GivenBack => _ = member.postpone(&mut delivery, GIVEN_BACK).await,
-                // Not the last one: an answer that is lost must not make it a dead letter.
+                // Keep one attempt in reserve, so that a lost response cannot dead-letter the
+                // message.
                 Fate::Taken
                     if delivery.seen.attempt + 1 < max_attempts && random.random_bool(0.03) => {}
                 Fate::Taken => _ = member.ack(&delivery).await,
@@ -123,7 +126,7 @@ async fn consume(mut member: Member, max_attempts: u32, mut random: ChaCha8Rng) 
     }
 }
 
-/// Reads dead letters. Until there is a first one there is nothing to read from.
+/// Consumes a dead-letter topic, which does not exist until the first dead letter.
 pub(super) async fn read(mut reader: Member) {
     while !reader.context.end.is_cancelled() {
         let letters = reader.receive(16).await;

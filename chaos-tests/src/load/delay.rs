@@ -1,7 +1,9 @@
-//! Delayed messages: due within twenty seconds, some in an hour, so that a clock that jumps would bring
-//! them; some are recalled, before their time, about at their time, and after it.
+//! The delayed message workload.
 //!
-//! The checker is `delays`.
+//! Most messages are due within 20 seconds. A few are due in an hour, to detect early delivery
+//! after a clock jump. Some are recalled before, around or after their due time.
+//!
+//! The `delays` checker verifies the history.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -21,24 +23,24 @@ use crate::history::{Action, Kind};
 
 const DELAY_MS_MIN: u64 = 1_000;
 const DELAY_MS_MAX: u64 = 20_000;
-/// Longer than any run.
+/// A delay that is longer than any run.
 const FAR_MS: u64 = 3_600_000;
-/// Recalls of one message.
+/// The maximum number of attempts to recall a message.
 const ATTEMPTS: u32 = 4;
-/// After the last is due, for all to come.
+/// The timeout for outstanding deliveries after the last due time.
 const LATE_LIMIT: Duration = Duration::from_secs(20);
 
-/// The group is called the same.
+/// The name of both the topic and the consumer group.
 const TOPIC: &str = "chaos-delay";
-/// Messages that may be under way.
+/// The maximum number of sends in flight.
 const SENDERS: usize = 24;
-/// Members of the group.
+/// The number of consumers in the group.
 const MEMBERS: usize = 4;
 
-/// The workload.
+/// A workload that sends, recalls and consumes delayed messages.
 #[derive(Clone, Copy, Debug)]
 pub struct Delay {
-    /// Messages a second.
+    /// The number of messages sent per second.
     pub rate_per_s: f64,
 }
 
@@ -71,7 +73,7 @@ impl Workload for Delay {
     }
 }
 
-/// Messages that are still to come.
+/// The messages that were sent but are not delivered yet.
 #[derive(Clone, Default)]
 struct Awaited(Arc<Mutex<Sets>>);
 
@@ -89,7 +91,7 @@ impl Awaited {
         }
     }
 
-    /// It came, or may never come.
+    /// Stops waiting for a message, because it was delivered or will be recalled.
     fn forget(&self, value: &str) {
         let mut sets = self.0.lock();
         sets.awaited.remove(value);
@@ -110,7 +112,7 @@ async fn send_all(rate_per_s: f64, context: Context, awaited: Awaited) {
         senders.spawn(send(sender, pace.clone(), random, awaited.clone()));
     }
     while senders.join_next().await.is_some() {}
-    // Nothing is left when consumers are asked whether they have taken everything.
+    // Wait for all due messages, so that none is pending when the drill checks the backlog.
     let last = Duration::from_millis(DELAY_MS_MAX) + LATE_LIMIT;
     let over = async {
         while !awaited.is_over() {
@@ -134,7 +136,7 @@ async fn send(sender: Sender, pace: Arc<Pace>, mut random: ChaCha8Rng, awaited: 
         }
         if random.random_bool(if is_far { 0.5 } else { 0.15 }) {
             awaited.forget(&value);
-            // Some too late.
+            // Some recalls deliberately arrive after the due time.
             let after_ms = random.random_range(0..DELAY_MS_MAX.min(delay_ms) + 1_500);
             let another = sender.another();
             recalls.spawn(async move {

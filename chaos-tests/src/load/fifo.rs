@@ -1,9 +1,13 @@
-//! Message groups: a producer of each sends one message after the other and repeats it with its id until
-//! it is acknowledged; consumers take them in order, forget some, give some back, vanish with some. Some
-//! messages are poison: their message group is held up for twenty seconds, and the others of its queue
-//! must not notice. Poison ends acknowledged or, by its consumer's word, as a dead letter.
+//! The FIFO workload.
 //!
-//! The checker is `fifo_order`.
+//! Each message group has one producer, which sends one message at a time and retries it with the
+//! same id until it is acknowledged. Consumers process the messages in order, but sometimes abandon
+//! or return a delivery, or crash with messages in flight.
+//!
+//! A poison message blocks its message group for 20 seconds, which must not affect other message
+//! groups in the same queue. The consumer finally acknowledges or dead-letters it.
+//!
+//! The `fifo_order` checker verifies the history.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -22,31 +26,31 @@ use super::sender::Sender;
 use super::{Context, Workload};
 use crate::history::Kind;
 
-/// A message that was given back comes again after this.
+/// The delay before a returned message is redelivered.
 const GIVEN_BACK: Duration = Duration::from_secs(1);
 pub(super) const COUNT_MAX: i32 = 8;
-/// In some message groups, one in this many messages is poison.
+/// The interval between poison messages, in messages, in the affected message groups.
 const POISON_EVERY: u64 = 40;
-/// The first of them: soon.
+/// The position of the first poison message, early in the run.
 const POISON_FIRST: u64 = 4;
 const POISONED_GROUPS: usize = 3;
-/// Poison is acknowledged or given up at this attempt.
+/// The attempt on which a poison message is acknowledged or dead-lettered.
 const POISON_ATTEMPTS: u32 = 3;
 
-/// The group is called the same.
+/// The name of both the topic and the consumer group.
 const TOPIC: &str = "chaos-fifo";
-/// The group that reads the dead letters of the other.
+/// The consumer group that reads the dead letters.
 const READER: &str = "chaos-fifo-reader";
 const QUEUES: u32 = 4;
-/// Each with one producer.
+/// The number of message groups. Each has one producer.
 const MESSAGE_GROUPS: usize = 12;
-/// Members of the group.
+/// The number of consumers in the group.
 const MEMBERS: u64 = 6;
 
-/// The workload.
+/// A workload that sends and consumes FIFO messages.
 #[derive(Clone, Copy, Debug)]
 pub struct Fifo {
-    /// Messages a second of each.
+    /// The number of messages sent per second in each message group.
     pub rate_per_s: f64,
 }
 
@@ -102,7 +106,7 @@ impl Workload for Fifo {
     }
 }
 
-/// Sends the messages of one message group, or of one lite topic, of a topic.
+/// Sends the messages of one message group or lite topic, one at a time.
 pub(super) async fn produce(
     (topic, line): (String, String),
     kind: Kind,
@@ -117,7 +121,7 @@ pub(super) async fn produce(
             () = context.stop.cancelled() => return,
             _ = ticks.tick() => (),
         }
-        // Nothing may follow one that was given up.
+        // No message may follow a send whose outcome is unknown.
         if sender.send(&format!("{topic}-{line}-{position}"), &kind).await.is_none() {
             return;
         }
@@ -130,7 +134,7 @@ async fn consume(mut member: Member, mut random: ChaCha8Rng) {
         if deliveries.is_empty() {
             continue;
         }
-        // Once nothing more is sent, what is left is taken without ado.
+        // After sending stops, acknowledge everything to drain the backlog.
         let is_plain = member.context.stop.is_cancelled();
         if !is_plain && random.random_bool(0.02) {
             let Some(another) = member.die() else { return };
@@ -144,8 +148,8 @@ async fn consume(mut member: Member, mut random: ChaCha8Rng) {
     }
 }
 
-/// Consumes an answer in its order. What follows a message that was not consumed, in its message group,
-/// is left alone.
+/// Processes a batch in order. After a message is left unconsumed, skips the remaining messages of
+/// its message group.
 pub(super) async fn take(
     member: &Member,
     deliveries: Vec<Delivery>,

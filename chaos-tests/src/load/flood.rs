@@ -1,5 +1,7 @@
-//! Far more sends than usual, while a surge lasts: an open loop, which does not slow down with the
-//! server. Nobody consumes them; what was acknowledged must be stored all the same.
+//! The flood workload: sends far above the normal rate during a surge.
+//!
+//! The load is open-loop, so it does not slow down with the server. The messages are not consumed,
+//! but every acknowledged message must be stored.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,10 +14,11 @@ use tokio_util::sync::CancellationToken;
 use super::sender::Caller;
 use super::{Context, Pace, Workload};
 
-/// Connections to each broker: one connection may have some thousand calls under way.
+/// The number of connections to each broker. One connection allows a few thousand requests in
+/// flight.
 const PRODUCERS: usize = 8;
 
-/// When the flood comes, and what becomes of it. Shared by the workload and the fault.
+/// The on/off switch and the counters that the flood workload shares with the overload fault.
 #[derive(Debug, Default)]
 pub struct Surge {
     on: watch::Sender<bool>,
@@ -24,24 +27,24 @@ pub struct Surge {
     refused: AtomicU64,
 }
 
-/// How many sends of a surge ended how.
+/// The numbers of flood sends by outcome.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SurgeCounts {
-    /// All.
+    /// The number of sends that were started.
     pub begun: u64,
-    /// Acknowledged.
+    /// The number of acknowledged sends.
     pub acknowledged: u64,
-    /// Told that they had no effect.
+    /// The number of sends that definitely had no effect.
     pub refused: u64,
 }
 
 impl Surge {
-    /// Begins or ends it.
+    /// Starts or stops the surge.
     pub fn set(&self, on: bool) {
         self.on.send_replace(on);
     }
 
-    /// What became of it so far.
+    /// Returns the cumulative counts of all surges.
     pub fn counts(&self) -> SurgeCounts {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         SurgeCounts {
@@ -53,13 +56,12 @@ impl Surge {
 }
 
 const TOPIC: &str = "chaos-flood";
-/// Sends a second.
 const RATE_PER_S: f64 = 5000.0;
-/// Sends that may be under way.
+/// The maximum number of sends in flight.
 const SENDERS: usize = 4000;
 const BODY_BYTES: usize = 1024;
 
-/// The workload.
+/// A workload that floods the brokers with sends while the [`Surge`] is on.
 #[derive(Clone, Copy, Debug)]
 pub struct Flood;
 
@@ -109,7 +111,7 @@ async fn surges(context: Context) {
     }
 }
 
-/// Waits for a state. False: nobody can bring it about any more.
+/// Waits until the switch equals `wanted`. Returns `false` if its sender was dropped.
 async fn becomes(on: &mut watch::Receiver<bool>, wanted: bool) -> bool {
     on.wait_for(|on| *on == wanted).await.is_ok()
 }

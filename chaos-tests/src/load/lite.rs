@@ -1,9 +1,14 @@
-//! Lite topics: a producer of each sends one message after the other, and new ones keep coming into being.
-//! Members of one group want different ones, and some together; they take up and leave some, forget
-//! messages, give some back, vanish and are replaced. What a member wants it says once, and never again
-//! until it changes: a new leader must know. Some messages are poison, as in `fifo`.
+//! The lite topic workload.
 //!
-//! The checkers are `fifo_order`, for which a lite topic is a message group, and `lite`.
+//! Each lite topic has one sequential producer, and new lite topics appear during the run. The
+//! consumers of one group subscribe to overlapping sets of lite topics. They change their
+//! subscriptions, abandon or return deliveries, and crash and are replaced. Some messages are
+//! poison, as in the FIFO workload.
+//!
+//! A consumer sends its subscription only when it changes, so a new leader must already have it.
+//!
+//! The `lite` and `fifo_order` checkers verify the history. The latter treats a lite topic as a
+//! message group.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,22 +27,21 @@ use super::member::Member;
 use super::{Context, Workload};
 use crate::history::Kind;
 
-/// Between two lite topics that come into being.
+/// The interval at which new lite topics appear.
 const BIRTH_INTERVAL: Duration = Duration::from_secs(4);
-/// All members want one in this many lite topics.
+/// Every consumer subscribes to the lite topics whose number is a multiple of this value.
 const SHARED_EVERY: usize = 4;
 
-/// The group is called the same.
+/// The name of both the parent topic and the consumer group.
 const TOPIC: &str = "chaos-lite";
-/// Lite topics that are there from the beginning, and in the end.
 const FIRST: usize = 20;
 const MOST: usize = 40;
-/// Messages a second of each.
+/// The number of messages sent per second to each lite topic.
 const RATE_PER_S: f64 = 1.5;
-/// Members of the group.
+/// The number of consumers in the group.
 const MEMBERS: usize = 3;
 
-/// The workload.
+/// A workload that sends to and consumes from lite topics.
 #[derive(Clone, Copy, Debug)]
 pub struct Lite;
 
@@ -98,23 +102,24 @@ async fn produce_all(born: Arc<AtomicUsize>, context: Context) {
             () = context.stop.cancelled() => break,
             () = tokio::time::sleep(BIRTH_INTERVAL) => (),
         }
-        // Sometimes its first message is there before a member knows of it, sometimes after.
+        // The first message deliberately races with the consumers' subscriptions.
         born.store(number + 1, Ordering::Relaxed);
         spawn(number);
     }
     while producers.join_next().await.is_some() {}
 }
 
-/// Which lite topics one member wants.
+/// Determines the lite topics to which one consumer subscribes.
 #[derive(Clone, Copy, Debug)]
 struct Interest {
     number: usize,
-    /// One that it left for a while; another member has that too.
+    /// A shared lite topic that this consumer has temporarily unsubscribed from. Another consumer
+    /// still subscribes to it.
     left: Option<usize>,
 }
 
 impl Interest {
-    /// Wanted by this member at any time.
+    /// Returns whether this consumer always subscribes to the lite topic.
     fn is_own(&self, lite_topic: usize) -> bool {
         lite_topic % MEMBERS == self.number
     }
@@ -128,7 +133,7 @@ impl Interest {
         wanted.filter(|it| self.left != Some(*it)).map(name).collect()
     }
 
-    /// Takes up what it had left, or leaves one that it shares.
+    /// Resubscribes to the dropped lite topic, or drops a random shared one.
     fn turn(&mut self, born: usize, random: &mut ChaCha8Rng) {
         self.left = match self.left {
             Some(_) => None,
@@ -143,9 +148,9 @@ impl Interest {
 struct Subscriber {
     member: Member,
     interest: Interest,
-    /// How many lite topics there are.
+    /// The current number of lite topics.
     born: Arc<AtomicUsize>,
-    /// What it subscribed to.
+    /// The last subscription that a broker acknowledged.
     has: BTreeSet<String>,
     random: ChaCha8Rng,
 }
@@ -153,7 +158,7 @@ struct Subscriber {
 impl Subscriber {
     async fn run(mut self) {
         while !self.member.context.end.is_cancelled() {
-            // Once nothing more is sent, what is left is taken without ado.
+            // After sending stops, acknowledge everything to drain the backlog.
             let is_plain = self.member.context.stop.is_cancelled();
             let born = self.born.load(Ordering::Relaxed);
             if !is_plain && self.random.random_bool(0.01) {
@@ -179,7 +184,7 @@ impl Subscriber {
         }
     }
 
-    /// Says what has changed of what it wants, if anything. Whether that counts.
+    /// Sends any change of the subscription. Returns whether the subscription is up to date.
     async fn subscribe(&mut self, born: usize) -> bool {
         let wanted = self.interest.of(born);
         if wanted == self.has {

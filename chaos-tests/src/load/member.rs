@@ -1,4 +1,4 @@
-//! One member of a consumer group, on the wire, whose every call is a line of the history.
+//! A gRPC consumer that records each of its operations in the history.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,32 +11,33 @@ use super::native::{Client, Delivery, Failed, Receive, Role};
 use super::sender::PAUSE;
 use crate::history::Action;
 
-/// How long a received message is invisible: the shortest that brokers take, so that abandoned ones
-/// come again soon.
+/// The invisible duration of received messages. It is the minimum that brokers accept, so that
+/// abandoned messages are redelivered soon.
 const INVISIBLE: Duration = Duration::from_secs(10);
 pub(super) const WAIT: Duration = Duration::from_secs(5);
 
-/// A member. It does one thing at a time.
+/// A member of a consumer group. It is one history process, so it runs one operation at a time.
 #[derive(Clone)]
 pub(super) struct Member {
     pub(super) group: String,
     pub(super) topic: String,
     pub(super) context: Context,
     client: Arc<Client>,
-    /// Of what kind it is, if it consumes lite topics.
+    /// The client type, if this member consumes lite topics.
     lite: Option<ClientType>,
     process: u32,
-    /// Of the receive that is under way, or was lost.
+    /// The sequence number in the attempt id of the current receive. Retries reuse it.
     attempt: u64,
 }
 
 impl Member {
-    /// None: there are no brokers.
+    /// Creates a simple consumer with a new client. Returns `None` if a broker address is invalid.
     pub(super) fn join(context: &Context, group: &str, topic: &str) -> Option<Self> {
         Self::join_as(context, group, topic, None)
     }
 
-    /// With the client type `lite`, it consumes lite topics of `topic`, once it subscribes to some.
+    /// Creates a consumer with a new client. If `lite` is set, it consumes the lite topics of
+    /// `topic` to which it subscribes.
     pub(super) fn join_as(
         context: &Context,
         group: &str,
@@ -59,22 +60,25 @@ impl Member {
         })
     }
 
-    /// Another member with the same client.
+    /// Returns a new history process that shares this member's client.
     pub(super) fn another(&self) -> Self {
         Self { process: self.context.recorder.process(), attempt: 0, ..self.clone() }
     }
 
-    /// Tells the broker that this client ends, for all members that share it. Nothing depends on its success.
+    /// Notifies the broker that the client, which other members may share, is terminating. Errors
+    /// are ignored.
     pub(super) async fn leave(self) {
         let _answer = self.client.terminate(&self.group).await;
     }
 
-    /// Gone without a word, with what it has in its hands; another one takes its place.
+    /// Drops this member without notifying the broker or acknowledging its in-flight messages, and
+    /// returns a replacement.
     pub(super) fn die(self) -> Option<Self> {
         Self::join_as(&self.context, &self.group, &self.topic, self.lite)
     }
 
-    /// Changes to which lite topics it subscribes; `all` is everything it has then. Whether that counts.
+    /// Changes the lite topic subscription, and returns whether the change definitely succeeded.
+    /// `all` is the complete subscription after the change.
     pub(super) async fn subscribe(
         &self,
         action: LiteSubscriptionAction,
@@ -94,7 +98,8 @@ impl Member {
         is_done
     }
 
-    /// One receive. It repeats the last one, if that brought nothing; nothing when it is not answered.
+    /// Receives one batch, which is empty on failure. Reuses the attempt id until a receive returns
+    /// messages.
     pub(super) async fn receive(&mut self, count_max: i32) -> Vec<Delivery> {
         let deliveries = self.receive_again(count_max).await;
         if !deliveries.is_empty() {
@@ -103,7 +108,8 @@ impl Member {
         deliveries
     }
 
-    /// The same receive over again, as if its answer had been lost.
+    /// Repeats the last successful receive with the same attempt id, as if its response had been
+    /// lost.
     pub(super) async fn repeat(&mut self, count_max: i32) -> Vec<Delivery> {
         self.attempt -= 1;
         let deliveries = self.receive_again(count_max).await;
@@ -136,7 +142,7 @@ impl Member {
         deliveries
     }
 
-    /// Whether it certainly counts.
+    /// Acknowledges a delivery, and returns whether that definitely succeeded.
     pub(super) async fn ack(&self, delivery: &Delivery) -> bool {
         let action = Action::Ack {
             group: self.group.clone(),
@@ -148,8 +154,8 @@ impl Member {
         self.context.record(self.process, call, |_| action.clone()).await.is_ok()
     }
 
-    /// The message comes again after this time, counted from now on. Whether it certainly does; the delivery
-    /// then has the receipt that counts.
+    /// Makes the message invisible for `invisible` from now, and returns whether that definitely
+    /// succeeded. On success, `delivery` holds the new receipt handle.
     pub(super) async fn postpone(&self, delivery: &mut Delivery, invisible: Duration) -> bool {
         let action = Action::ChangeInvisible {
             group: self.group.clone(),
@@ -162,7 +168,7 @@ impl Member {
         self.context.record(self.process, call, |_| action.clone()).await.is_ok()
     }
 
-    /// The message is to be a dead letter. Whether it certainly is.
+    /// Dead-letters the message, and returns whether that definitely succeeded.
     pub(super) async fn give_up(&self, delivery: &Delivery) -> bool {
         let action = Action::DeadLetter {
             group: self.group.clone(),

@@ -1,13 +1,17 @@
-//! Workloads: what applications do with a cluster while it is broken, recorded as a history.
+//! Workloads: the client operations that run during faults and are recorded in the history.
 //!
-//! A workload is done by the native client, which can tell what certainly had no effect, or by an
-//! official one ([`Official`]), which is a process of its own. What the client library does not do
-//! (message groups, delays, transactions, pulling), `native.rs` does on the wire.
+//! Workloads use three kinds of client:
 //!
-//! A workload names the topics and groups it needs and starts its tasks. These send until `stop`, and
-//! consume until `end`; all bounded by the request time-outs of the client.
+//! - RaftMQ's client library, which distinguishes definite failures from unknown outcomes.
+//! - The raw gRPC client in the `native` module, for features that the library lacks: message
+//!   groups, delays, transactions and pulls.
+//! - Official RocketMQ clients in separate processes ([`Official`]).
 //!
-//! A further workload is one more file here, with a checker for what it promises.
+//! A [`Workload`] declares its topics and consumer groups and spawns its tasks. The tasks send
+//! until `Context::stop` is cancelled and consume until `Context::end` is cancelled. The client's
+//! request timeout bounds every operation.
+//!
+//! To add a workload, add a module here and a checker for its guarantees.
 
 mod admin;
 mod churn;
@@ -57,75 +61,76 @@ pub use self::retried::Retried;
 pub use self::transactions::Transactions;
 use crate::history::Recorder;
 
-/// What the tasks of a workload are given.
+/// The shared context of all workload tasks in a run.
 #[derive(Clone)]
 pub struct Context {
-    /// Where everything is written down.
+    /// The recorder of the history.
     pub recorder: Recorder,
-    /// Name servers, `host:port`.
+    /// The name server addresses, as `host:port`.
     pub endpoints: Vec<String>,
-    /// Admin services of the brokers, `host:port`.
+    /// The brokers' admin addresses, as `host:port`.
     pub admin: Vec<String>,
-    /// Where clients reach the brokers, `host:port`.
+    /// The brokers' client addresses, as `host:port`.
     pub brokers: Vec<String>,
-    /// Seed of the random generators.
+    /// The seed of the random generators.
     pub seed: u64,
-    /// When [`Flood`] sends.
+    /// The switch that turns the [`Flood`] workload on and off.
     pub surge: Arc<Surge>,
-    /// No new work after this.
+    /// Cancelled when workloads must stop starting new work. Consumers continue.
     pub stop: CancellationToken,
-    /// No further consuming after this.
+    /// Cancelled when consumers must stop too.
     pub end: CancellationToken,
-    /// Who is not yet ready holds a token of it: the run's warm-up begins after.
+    /// Tracks the workloads that are not ready yet. The warm-up starts when it is empty.
     pub starting: TaskTracker,
-    /// Who may still send, or waits for an answer, holds a token of it: only then it can be told
-    /// whether everything is consumed.
+    /// Tracks the tasks that may still send or have a send in flight. The backlog can be checked
+    /// only when it is empty.
     pub sending: TaskTracker,
-    /// Whether brokers may be away for so long that a send of an official client fails.
+    /// Whether the faults may last long enough for a send of an official client to fail.
     pub sends_may_fail: bool,
-    /// What went wrong with programs that a workload runs.
+    /// The failures of the client processes that workloads run.
     pub failures: Failures,
-    /// Where a workload may leave files.
+    /// The directory for the workloads' files.
     pub directory: PathBuf,
 }
 
-/// Sentences about programs of a workload that did not do what they had to. Cheap to clone.
+/// A shared list of error messages about client processes. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Failures(Arc<Mutex<Vec<String>>>);
 
 impl Failures {
-    /// One more.
+    /// Records a failure.
     pub fn note(&self, text: String) {
         self.0.lock().push(text);
     }
 
-    /// All so far.
+    /// Returns all recorded failures.
     pub fn all(&self) -> Vec<String> {
         self.0.lock().clone()
     }
 }
 
-/// One kind of work.
+/// A generator of client operations.
 pub trait Workload: Send + Sync {
-    /// Its name, as in `chaos list`.
+    /// Returns the workload's name, which is unique within a drill.
     fn name(&self) -> &'static str;
 
-    /// Topics that must exist: unless it says otherwise, one that is called as it.
+    /// Returns the topics that the workload needs. Defaults to `chaos-<name>`.
     fn topics(&self) -> Vec<String> {
         vec![format!("chaos-{}", self.name())]
     }
 
-    /// Consumer groups that must exist: unless it says otherwise, one for each topic, called the same.
+    /// Returns the consumer groups that the workload needs. Defaults to one per topic, with the
+    /// topic's name.
     fn groups(&self) -> Vec<String> {
         self.topics()
     }
 
-    /// Of what type the messages of its topics are.
+    /// Returns the message type of the workload's topics.
     fn message_type(&self) -> MessageType {
         MessageType::Normal
     }
 
-    /// How its topics are made.
+    /// Returns the requests that create the workload's topics.
     fn make_topics(&self) -> Vec<wire::CreateTopicRequest> {
         let make = |name| wire::CreateTopicRequest {
             name,
@@ -135,25 +140,25 @@ pub trait Workload: Send + Sync {
         self.topics().into_iter().map(make).collect()
     }
 
-    /// How its groups are made: unless it says otherwise, as the broker makes them.
+    /// Returns the requests that create the consumer groups. Defaults to the broker's settings.
     fn make_groups(&self) -> Vec<wire::CreateGroupRequest> {
         let make = |name| wire::CreateGroupRequest { name, ..Default::default() };
         self.groups().into_iter().map(make).collect()
     }
 
-    /// Builds what it needs, before the run's clock starts.
+    /// Builds any client driver that the workload needs, before the run's clock starts.
     ///
     /// # Errors
-    /// It cannot be built here.
+    /// Fails if the driver cannot be built on this machine.
     fn prepare(&self) -> anyhow::Result<()> {
         Ok(())
     }
 
-    /// Starts it. All tasks end soon after `end` of the context.
+    /// Spawns the workload's tasks, which must finish soon after `Context::end` is cancelled.
     fn start(&self, context: &Context) -> JoinSet<()>;
 }
 
-/// Hands out turns at a steady rate: an open loop, which does not slow down with the server.
+/// Schedules operations at a fixed rate. It is open-loop, so it does not slow down with the server.
 struct Pace {
     begin: Instant,
     rate_per_s: f64,
@@ -165,12 +170,13 @@ impl Pace {
         Self { begin: Instant::now(), rate_per_s, next: 0.into() }
     }
 
-    /// Waits until the next turn is due, and returns its number. `None` after `stop`.
+    /// Waits until the next operation is due and returns its number, or `None` if `stop` is
+    /// cancelled.
     async fn turn(&self, stop: &CancellationToken) -> Option<u64> {
         let number = self.next.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let due = self.begin + Duration::from_secs_f64(number as f64 / self.rate_per_s);
         tokio::select! {
-            // Who is late finds both ready, and is to stop all the same.
+            // A caller that is behind schedule finds both branches ready, and must still stop.
             biased;
             () = stop.cancelled() => None,
             () = tokio::time::sleep_until(due) => Some(number),

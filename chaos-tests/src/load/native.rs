@@ -1,12 +1,12 @@
-//! A client on the wire, for what the client library behind the operators' commands does not do: message
-//! groups, delays, transactions, pulling, lite topics.
+//! A raw gRPC client for the features that RaftMQ's client library lacks: message groups, delays,
+//! transactions, pulls and lite topics.
 //!
-//! It knows all brokers, and switches to the next one when the one it talks to does not answer. Each call
-//! is one attempt at one broker, so that a history has a line for each. A telemetry stream to each broker
-//! says who it is, brings the questions about half messages, and is reopened when it ends.
+//! The client connects to all brokers directly, without name servers, and moves to the next broker
+//! when the current one fails. Each method makes one attempt on one broker, so that every attempt
+//! is an operation in the history. The workloads decide what to send and when to retry.
 //!
-//! Not here: what is sent and received when, which is the workload's; name servers, which these workloads
-//! do not try.
+//! A telemetry stream to each broker registers the client and receives transaction checks. The
+//! client reopens the stream when it closes.
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -26,34 +26,35 @@ use tonic::transport::{Channel, Endpoint};
 use super::Context;
 use crate::history::{self, Action};
 
-/// For an answer, without what the server was asked to wait.
+/// The request timeout, excluding any long polling time.
 const TIMEOUT: Duration = Duration::from_secs(3);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const KEEPALIVE: Duration = Duration::from_secs(5);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
-/// Before a telemetry stream is opened again.
+/// The delay before a closed telemetry stream is reopened.
 const REOPEN_PAUSE: Duration = Duration::from_millis(500);
-/// Questions about half messages that nobody has looked at yet.
+/// The capacity of the queue of unprocessed transaction checks.
 const CHECKS_MAX: usize = 1024;
 
-/// A call that did not succeed.
+/// The error of a failed request.
 #[derive(Debug)]
 pub(super) struct Failed {
-    /// Whether it certainly had no effect.
+    /// Whether the request definitely had no effect.
     pub(super) is_not_done: bool,
-    /// What the server said, if it answered.
+    /// The status code, if the broker responded.
     pub(super) code: Option<Code>,
     text: String,
 }
 
 impl Failed {
-    /// Whether a broker said no.
+    /// Returns whether a broker responded and rejected the request without executing it.
     pub(super) fn is_refusal(&self) -> bool {
         self.code.is_some() && self.is_not_done
     }
 
-    /// The same for what replaces the handle it names: a broker that lost the leader's answer on the way
-    /// asks again, with the handle that is replaced by then. It may have taken effect.
+    /// Treats `InvalidReceiptHandle` as an unknown outcome, for requests that invalidate their own
+    /// handle. A follower that loses the leader's response retries with the old handle, so the
+    /// first attempt may have succeeded.
     fn of_replaced_handle(mut self) -> Self {
         self.is_not_done &= self.code != Some(Code::InvalidReceiptHandle);
         self
@@ -61,8 +62,8 @@ impl Failed {
 }
 
 impl Context {
-    /// Makes a call, and records it as an operation of `process`. `action` says what the history is
-    /// to show: at the begin, without an answer, and at the end, with it.
+    /// Awaits `call` and records it in the history as an operation of `process`. `action` builds
+    /// the event: from `None` for the invocation, and from the result for the completion.
     pub(super) async fn record<T>(
         &self,
         process: u32,
@@ -81,36 +82,36 @@ impl Context {
     }
 }
 
-/// A question about a half message.
+/// A broker's request for the outcome of a half message's transaction.
 pub(super) struct Check {
     pub(super) message: v2::Message,
     pub(super) transaction_id: String,
 }
 
-/// What a client is.
+/// The role that a client announces in its telemetry settings.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Role<'a> {
-    /// It sends to this topic.
+    /// A producer for the given topic.
     Producer(&'a str),
-    /// It receives for this group.
+    /// A simple consumer in the given group.
     Consumer(&'a str),
-    /// It receives for this group from lite topics of this topic.
+    /// A lite topic consumer with the given group, parent topic and client type.
     Lite(&'a str, &'a str, v2::ClientType),
 }
 
-/// A client. Dropped, it is gone without a word.
+/// A gRPC client for all brokers. Dropping it disconnects without notifying them.
 pub(super) struct Client {
     id: String,
     brokers: Vec<MessagingServiceClient<Channel>>,
-    /// The broker that answered last.
+    /// The index of the broker for the next request, modulo the number of brokers.
     at: AtomicUsize,
-    /// Telemetry streams.
+    /// The tasks that keep the telemetry streams open.
     _streams: JoinSet<()>,
 }
 
 impl Client {
-    /// A client of the brokers at these addresses, `host:port`, and the questions it is asked. Connects
-    /// when it is needed.
+    /// Creates a client that connects lazily to `brokers` (`host:port`). Also returns the receiver
+    /// of its transaction checks.
     pub(super) fn start(
         brokers: &[String],
         role: Role<'_>,
@@ -133,12 +134,12 @@ impl Client {
             let (id, settings) = (id.clone(), settings(role));
             streams.spawn(keep_open(broker.clone(), id, settings, checks.clone()));
         }
-        // Clients begin at different brokers.
+        // Spread the clients over the brokers.
         let at = AtomicUsize::new(number as usize);
         Ok((Arc::new(Self { id, brokers, at, _streams: streams }), asked))
     }
 
-    /// One attempt of a call at one broker.
+    /// Sends one request to the current broker, and moves to the next broker if it fails.
     async fn call<T>(
         &self,
         patience: Duration,
@@ -154,17 +155,18 @@ impl Client {
                 text: format!("{}: {}", status.code(), status.message()),
             },
             Err(_) => {
-                let text = format!("no answer within {patience:?}");
+                let text = format!("request timed out after {patience:?}");
                 Failed { is_not_done: false, code: None, text }
             }
         };
-        // Unless somebody else has gone on already.
+        // Move to the next broker, unless a concurrent request already has.
         let next = at.wrapping_add(1);
         let _ours = self.at.compare_exchange(at, next, Ordering::Relaxed, Ordering::Relaxed);
         Err(failed)
     }
 
-    /// A refusal that another broker may not give; the next call goes there.
+    /// Converts a response status into a result. If the outcome is unknown, moves to the next
+    /// broker, which may not have the same problem.
     fn judge(&self, status: Option<v2::Status>) -> Result<(), Failed> {
         let judged = judge(status);
         if judged.as_ref().is_err_and(|failed| !failed.is_not_done) {
@@ -182,12 +184,12 @@ impl Client {
         let answer = self.call(TIMEOUT, async |mut broker| broker.send_message(request).await);
         let mut answer = answer.await?.into_inner();
         self.judge(answer.status)?;
-        let Some(entry) = answer.entries.pop() else { return Err(malformed("no entry")) };
+        let Some(entry) = answer.entries.pop() else { return Err(malformed("no result entry")) };
         self.judge(entry.status.clone())?;
         Ok(entry)
     }
 
-    /// Nothing when no message came in time.
+    /// Receives a batch, which is empty if the long poll times out.
     pub(super) async fn receive(
         &self,
         (group, topic): (&str, &str),
@@ -244,11 +246,11 @@ impl Client {
         let mut answer = answer.await?.into_inner();
         match answer.entries.pop() {
             Some(entry) => self.judge(entry.status),
-            None => self.judge(answer.status).and(Err(malformed("no entry"))),
+            None => self.judge(answer.status).and(Err(malformed("no result entry"))),
         }
     }
 
-    /// The delivery then has the receipt that counts.
+    /// Changes the invisible duration, and stores the new receipt handle in `delivery`.
     pub(super) async fn change_invisible(
         &self,
         (group, topic): (&str, &str),
@@ -293,7 +295,8 @@ impl Client {
             broker.forward_message_to_dead_letter_queue(request).await
         });
         let mut status = answer.await?.into_inner().status;
-        // Only the text says that the delivery was over: push consumers repeat a refusal for ever.
+        // For an expired delivery the broker returns OK with a different message, because push
+        // consumers would retry an error forever.
         if let Some(status) = &mut status
             && status.code() == Code::Ok
             && status.message != "OK"
@@ -303,7 +306,7 @@ impl Client {
         self.judge(status).map_err(Failed::of_replaced_handle)
     }
 
-    /// Changes to which lite topics this client subscribes.
+    /// Changes the client's lite topic subscription.
     pub(super) async fn subscribe(
         &self,
         (group, topic): (&str, &str),
@@ -323,7 +326,7 @@ impl Client {
         self.judge(answer.await?.into_inner().status)
     }
 
-    /// Tells the broker that this client ends.
+    /// Notifies the broker that the client is terminating.
     pub(super) async fn terminate(&self, group: &str) -> Result<(), Failed> {
         let message = v2::NotifyClientTerminationRequest { group: Some(resource(group)) };
         let request = self.request(message, TIMEOUT);
@@ -370,7 +373,7 @@ impl Client {
         self.judge(answer.await?.into_inner().status)
     }
 
-    /// Returns the messages from an offset on, and where to resume.
+    /// Pulls messages from `offset`, and returns them with the next offset.
     pub(super) async fn pull(
         &self,
         (group, topic): (&str, &str),
@@ -427,7 +430,7 @@ impl Client {
         self.judge(answer.await?.into_inner().status)
     }
 
-    /// None: the group has never said.
+    /// Returns the group's committed offset, or `None` if it has never committed one.
     pub(super) async fn get_offset(
         &self,
         (group, topic): (&str, &str),
@@ -446,7 +449,7 @@ impl Client {
         }
     }
 
-    /// Where a queue begins: retention may have deleted what was there.
+    /// Returns the queue's minimum offset, which retention advances.
     pub(super) async fn first_offset(&self, topic: &str, queue_id: u32) -> Result<u64, Failed> {
         let message = v2::QueryOffsetRequest {
             message_queue: Some(queue(topic, queue_id)),
@@ -457,11 +460,11 @@ impl Client {
         let answer = self.call(TIMEOUT, async |mut broker| broker.query_offset(request).await);
         let answer = answer.await?.into_inner();
         self.judge(answer.status)?;
-        u64::try_from(answer.offset).map_err(|_| malformed("a negative offset"))
+        u64::try_from(answer.offset).map_err(|_| malformed("negative offset"))
     }
 }
 
-/// What one receive asks for.
+/// The parameters of a receive request.
 pub(super) struct Receive<'a> {
     pub(super) count_max: i32,
     pub(super) wait: Duration,
@@ -469,7 +472,7 @@ pub(super) struct Receive<'a> {
     pub(super) attempt_id: &'a str,
 }
 
-/// A message that was received.
+/// A received message with its receipt handle.
 #[derive(Clone, Debug)]
 pub(super) struct Delivery {
     /// The delivery as the history records it.
@@ -494,19 +497,19 @@ impl Delivery {
     }
 }
 
-/// A half message whose end is to be told.
+/// The ids that identify a half message when its transaction is ended.
 #[derive(Clone, Debug)]
 pub(super) struct Transaction {
     pub(super) message_id: String,
     pub(super) id: String,
 }
 
-/// The value in a body.
+/// Returns the message's value in the history: its body without trailing padding.
 pub(super) fn value(message: &v2::Message) -> String {
     String::from_utf8_lossy(&message.body).trim_end().to_owned()
 }
 
-/// A message with a value of its own as its body.
+/// Builds a message of the given kind whose body is the unique `value`.
 pub(super) fn message(topic: &str, id: &str, value: &str, kind: &history::Kind) -> v2::Message {
     let mut system = v2::SystemProperties {
         message_id: id.to_owned(),
@@ -545,7 +548,7 @@ pub(super) fn message(topic: &str, id: &str, value: &str, kind: &history::Kind) 
     }
 }
 
-/// Keeps a telemetry stream open until its client is dropped.
+/// Keeps a telemetry stream open and sends heartbeats until the client is dropped.
 async fn keep_open(
     mut broker: MessagingServiceClient<Channel>,
     id: String,
@@ -564,7 +567,7 @@ async fn keep_open(
             status: None,
             command: Some(Command::Settings(settings.clone())),
         };
-        // The stream never ends on its own: it lives as long as the client.
+        // The outgoing stream never ends, so that it stays open as long as the client lives.
         let outgoing = futures::StreamExt::chain(
             futures::stream::iter([first]),
             futures::stream::pending::<v2::TelemetryCommand>(),
@@ -580,7 +583,7 @@ async fn keep_open(
                     },
                     _ = ticks.tick() => {
                         let request = request(&id, heartbeat.clone(), Some(TIMEOUT));
-                        // A broken connection shows in the stream.
+                        // The telemetry stream detects a broken connection.
                         let _answer = broker.heartbeat(request).await;
                     }
                 }
@@ -595,7 +598,7 @@ fn ask(command: v2::TelemetryCommand, checks: &mpsc::Sender<Check>) {
         && let Some(message) = command.message
     {
         let check = Check { message, transaction_id: command.transaction_id };
-        // Whoever has no time to answer is asked again.
+        // If the queue is full, drop the check. The broker will repeat it.
         let _full = checks.try_send(check);
     }
 }
@@ -673,11 +676,11 @@ fn timestamp(ms: u64) -> prost_types::Timestamp {
 }
 
 fn malformed(problem: &str) -> Failed {
-    Failed { is_not_done: false, code: None, text: format!("an odd answer: {problem}") }
+    Failed { is_not_done: false, code: None, text: format!("malformed response: {problem}") }
 }
 
-/// The 4xxxx are about the request, which was judged before anything was done. Behind the others there
-/// may be a proposal whose end the server did not see.
+/// Converts a response status into a result. A 4xxxx code means that the request was rejected
+/// before it had any effect. Any other error may follow a Raft proposal whose outcome is unknown.
 fn judge(status: Option<v2::Status>) -> Result<(), Failed> {
     let Some(status) = status else { return Err(malformed("no status")) };
     match status.code() {
@@ -690,8 +693,8 @@ fn judge(status: Option<v2::Status>) -> Result<(), Failed> {
     }
 }
 
-/// Sends one message through one broker, outside of every history. The inner error is what the broker said
-/// if it did not take it; none if nobody answered.
+/// Sends one message through one broker without recording it in the history. The inner error is the
+/// broker's status code, or `None` if the broker did not respond.
 pub(crate) async fn send_one(
     broker: &str,
     topic: &str,
@@ -702,7 +705,7 @@ pub(crate) async fn send_one(
     Ok(sent.map(drop).map_err(|failed| failed.code))
 }
 
-/// Whether no connection came about, so that nothing was sent.
+/// Returns whether the connection failed, in which case the request was never sent.
 fn is_not_connected(status: &tonic::Status) -> bool {
     let mut cause = status.source();
     while let Some(error) = cause {

@@ -1,4 +1,4 @@
-//! Looks at every node during a run, and at everything a node has when the run is over.
+//! Records the status of every node during a run, and the stored messages of every node at its end.
 
 use std::time::Duration;
 
@@ -18,10 +18,10 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_secs(2);
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 const LITE_COUNT: u32 = 1000;
-/// The name under which what the leader says is written down, whichever node leads.
+/// The node name that the history uses for responses from the leader, whichever node that is.
 const LEADER: &str = "leader";
 
-/// Asks each node (name, peer address) about itself, until the end of the run.
+/// Polls and records the status of each node, given as name and peer address, until the run ends.
 pub fn observe(context: &Context, nodes: Vec<(String, String)>) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     for (name, address) in nodes {
@@ -38,7 +38,7 @@ pub fn observe(context: &Context, nodes: Vec<(String, String)>) -> JoinSet<()> {
     tasks
 }
 
-/// Writes down the state of one node, as it says itself.
+/// Queries a node's status and returns it as a history action.
 pub(crate) async fn status(peer_address: &str) -> anyhow::Result<Action> {
     let channel = channel(peer_address, TIMEOUT)?;
     let asked = PeerClient::new(channel).node_status(wire::NodeStatusRequest {}).await?;
@@ -53,8 +53,8 @@ pub(crate) async fn status(peer_address: &str) -> anyhow::Result<Action> {
     })
 }
 
-/// Writes down how many half messages of a topic wait for a decision, and returns it. Any node answers
-/// with the leader's word.
+/// Records and returns the number of unresolved half messages of a topic. Any node returns the
+/// leader's count.
 pub(crate) async fn undecided(
     recorder: &Recorder,
     admin_address: &str,
@@ -67,7 +67,8 @@ pub(crate) async fn undecided(
     Ok(count)
 }
 
-/// Writes down everything that the node `name` itself has of `topics`, and of the dead letters of `groups`.
+/// Records all messages that the node `name` stores locally for `topics` and for the dead-letter
+/// topics of `groups`.
 pub(crate) async fn read_everything(
     recorder: &Recorder,
     name: &str,
@@ -78,19 +79,19 @@ pub(crate) async fn read_everything(
     for topic in topics {
         read_topic(recorder, name, admin_address, topic)
             .await
-            .with_context(|| format!("could not read {topic} at {name}"))?;
+            .with_context(|| format!("failed to read topic {topic} from {name}"))?;
     }
     for letters in groups.iter().map(|group| dead_letter_topic(group)) {
         match read_topic(recorder, name, admin_address, &letters).await {
-            // It is made for the first one.
+            // A dead-letter topic does not exist until the first dead letter.
             Err(error) if is_not_found(&error) => (),
-            read => read.with_context(|| format!("could not read {letters} at {name}"))?,
+            read => read.with_context(|| format!("failed to read topic {letters} from {name}"))?,
         }
     }
     Ok(())
 }
 
-/// Whether a node says that there is no such topic or group.
+/// Returns whether `error` is a gRPC `NotFound` status, as for an unknown topic or group.
 pub(crate) fn is_not_found(error: &anyhow::Error) -> bool {
     let status = error.downcast_ref::<tonic::Status>();
     status.is_some_and(|status| status.code() == tonic::Code::NotFound)
@@ -142,7 +143,7 @@ async fn read_topic(
     Ok(())
 }
 
-/// All lite topics of a topic that this node has.
+/// Lists all lite topics of `topic` from the node's local state.
 async fn lite_topics(admin_address: &str, topic: &str) -> anyhow::Result<Vec<wire::LiteTopic>> {
     let mut node = AdminClient::new(channel(admin_address, TIMEOUT)?);
     let (topic, count) = (topic.to_owned(), LITE_COUNT);

@@ -1,5 +1,6 @@
-//! What applications do with an official client, at its default settings: unique values sent at a set
-//! rate, and consumed by a push consumer and by a simple one, each in a group of its own.
+//! Runs an official RocketMQ client with its default settings. A producer sends unique values at a
+//! fixed rate, and each kind of consumer, such as push or simple, consumes them in a separate
+//! group.
 
 use std::time::Duration;
 
@@ -12,20 +13,20 @@ use crate::driver::Client;
 use crate::driver_load::{Consumer, Producer, Readers};
 use crate::history::{Foreign, Phase};
 
-/// How often it is seen whether the processes still run.
+/// The interval at which the client processes are checked for an unexpected exit.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The workload.
+/// A workload that runs the producer and the consumers of an official client as processes.
 #[derive(Clone, Copy, Debug)]
 pub struct Official {
-    /// Whose client.
+    /// The client to run.
     pub client: Client,
-    /// Sends a second.
+    /// The number of messages sent per second.
     pub rate_per_s: u32,
 }
 
 impl Official {
-    /// With a rate that leaves a small machine something to do besides.
+    /// Creates the workload with a rate that does not saturate a small machine.
     pub fn new(client: Client) -> Self {
         Self { client, rate_per_s: 50 }
     }
@@ -67,7 +68,8 @@ impl Workload for Official {
     fn start(&self, context: &Context) -> JoinSet<()> {
         let (official, context) = (*self, context.clone());
         let mut tasks = JoinSet::new();
-        // Before the task runs, so that nobody believes it was ready, or done with sending, already.
+        // Take the tokens before spawning, so that the drill cannot see the workload as ready or
+        // finished too early.
         let (starting, sending) = (context.starting.token(), context.sending.token());
         tasks.spawn(async move {
             let mut programs = Programs::new(official);
@@ -88,7 +90,7 @@ impl Workload for Official {
     }
 }
 
-/// The processes of one client.
+/// The driver processes of one client.
 struct Programs {
     official: Official,
     producer: Option<Producer>,
@@ -108,8 +110,8 @@ impl Programs {
             Client::Java | Client::ClassicJava | Client::ClassicJava4 => {
                 context.endpoints.join(";")
             }
-            // They take such a list too, but that for Python makes all of it the name of the
-            // authority, `a:1,b:2`, which is invalid, and the servers refuse it.
+            // The other clients accept a list too, but the Python client uses all of it as the
+            // HTTP/2 authority (`a:1,b:2`), which the servers reject as invalid.
             _ => context.endpoints.first().context("no endpoint")?.clone(),
         };
         for kind in client.consumers() {
@@ -130,7 +132,7 @@ impl Programs {
         self.producer.iter().try_for_each(Producer::ensure_alive)
     }
 
-    /// Until nothing more is to be sent.
+    /// Monitors the processes until sending stops, and fails if one of them exits.
     async fn watch(&self, context: &Context) -> anyhow::Result<()> {
         loop {
             self.ensure_alive()?;
@@ -149,7 +151,7 @@ impl Programs {
             None => Ok(()),
         };
         let is_failed = |send: &&Foreign| send.phase != Phase::Ok;
-        // Before the first one that succeeds the client gets ready.
+        // Ignore failures before the first success, while the client is still starting.
         let mut failed = sends.iter().skip_while(is_failed).filter(is_failed);
         if let Some(first) = failed.next().filter(|_| !context.sends_may_fail) {
             let (name, count, error) = (self.official.name(), 1 + failed.count(), &first.error);

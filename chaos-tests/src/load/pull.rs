@@ -1,10 +1,11 @@
-//! Clients that pull and keep their own place: one for each queue, which now and then forgets its place
-//! and asks the server for the one it had left there.
+//! The pull workload. Each queue has one consumer that tracks its offset, and that occasionally
+//! discards it and fetches the committed offset from the broker.
 //!
-//! Only one client keeps the place of a queue. One whose `update_offset` was not answered leaves the
-//! place alone for a while, since that call may still take effect, and would put back a later one.
+//! Only that consumer commits the queue's offset. If the outcome of an `update_offset` is unknown,
+//! the consumer stops committing for a while, because the request could still take effect and
+//! overwrite a later commit.
 //!
-//! The checker is `pull`.
+//! The `pull` checker verifies the history.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,21 +24,22 @@ use super::sender::PAUSE;
 use super::{Context, Queue, Workload};
 use crate::history::Action;
 
-/// A call that was given up takes no effect after this: longer than any broker stalls.
+/// The time after which a timed-out request can no longer take effect. Longer than any broker
+/// pause.
 const SETTLED: Duration = Duration::from_secs(12);
-/// After a pull, how likely a place is left with the server, and how likely it is asked for. Asking is
-/// the likelier one: a leader that did not know of places left before it led would be told new ones too
-/// soon to be found out.
+/// The probability of committing the offset after a pull. It is lower than the probability of
+/// fetching it, or new commits would hide that a new leader has lost the earlier ones.
 const KEEPS: f64 = 0.1;
+/// The probability of discarding the offset after a pull and fetching the committed one.
 const FORGETS: f64 = 0.2;
 
-/// Queues of the topic.
+/// The number of queues in the topic.
 const QUEUES: u32 = 4;
 
-/// The workload.
+/// A workload whose consumers pull messages and commit offsets.
 #[derive(Clone, Debug)]
 pub struct Pull {
-    /// What is sent, and where to. Its consumers are not used.
+    /// The topic and the producer settings. The consumer settings are ignored.
     pub queue: Queue,
 }
 
@@ -98,13 +100,13 @@ struct Puller {
     queue_id: u32,
     process: u32,
     random: ChaCha8Rng,
-    /// An `update_offset` that was given up may take effect until then.
+    /// The time until which an `update_offset` with an unknown outcome may still take effect.
     unsettled_until: Instant,
     context: Context,
 }
 
 impl Puller {
-    /// Until everything that was sent is pulled, and the end of it left with the server.
+    /// Pulls until all sent messages are consumed and the final offset is committed.
     async fn run(mut self, all_sent: CancellationToken) {
         let mut place = None;
         while !self.context.end.is_cancelled() {
@@ -114,7 +116,7 @@ impl Puller {
             };
             let was_over = all_sent.is_cancelled();
             let Some((count, next)) = self.pull(from).await else {
-                // Retention may have deleted what was there.
+                // Retention may have deleted the offset, so fetch it again.
                 place = None;
                 continue;
             };
@@ -132,12 +134,13 @@ impl Puller {
         }
     }
 
-    /// The place that was left with the server, or the beginning.
+    /// Returns the committed offset, or the queue's minimum offset if there is none. Returns `None`
+    /// on failure.
     async fn find_place(&self) -> Option<u64> {
         let call = async {
             let offset = self.client.get_offset((&self.group, &self.topic), self.queue_id).await?;
             let min_offset = self.client.first_offset(&self.topic, self.queue_id).await?;
-            // Retention moves the offset of a group that it overtakes.
+            // Retention advances a committed offset that falls below the minimum offset.
             if min_offset > 0 {
                 let (topic, queue_id) = (self.topic.clone(), self.queue_id);
                 let trimmed = Action::Trimmed { topic, queue_id, min_offset };
@@ -158,7 +161,7 @@ impl Puller {
         Some(offset.unwrap_or(min_offset))
     }
 
-    /// Returns how many messages arrived, and where to resume.
+    /// Pulls once, and returns the number of messages and the next offset.
     async fn pull(&self, from_offset: u64) -> Option<(usize, u64)> {
         let call = self.client.pull((&self.group, &self.topic), self.queue_id, from_offset, WAIT);
         let recorded = self.context.record(self.process, call, |answer| {
@@ -179,11 +182,12 @@ impl Puller {
             tokio::time::sleep(PAUSE).await;
             return None;
         };
-        // Without one the answer is of no use, which the checker finds.
+        // A response without a next offset is invalid, and the checker reports it.
         Some((messages.len(), next.unwrap_or(from_offset + messages.len() as u64)))
     }
 
-    /// Leaves a place with the server, unless an earlier one may still arrive there.
+    /// Commits `offset`, unless an earlier commit may still take effect. Returns whether it
+    /// succeeded.
     async fn keep(&mut self, offset: u64) -> bool {
         if Instant::now() < self.unsettled_until {
             return false;

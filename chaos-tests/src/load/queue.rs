@@ -1,5 +1,7 @@
-//! Unique values through a topic: sent at a set rate, received, acknowledged; some are abandoned and
-//! must come again, some are sent twice with the same message id and must be stored once.
+//! The basic queue workload: sends unique values at a fixed rate, receives and acknowledges them.
+//!
+//! Some deliveries are abandoned and must be redelivered. Some messages are sent twice with the
+//! same id and must be stored once.
 
 use std::sync::Arc;
 
@@ -12,23 +14,23 @@ use super::member::Member;
 use super::sender::Caller;
 use super::{Context, Pace, Workload};
 
-/// Receives that may be under way.
+/// The maximum number of receives in flight.
 pub(super) const RECEIVERS: u64 = 16;
-/// Which share of acknowledged sends is sent again, 0 to 1.
+/// The probability that an acknowledged message is sent again.
 const RESEND: f64 = 0.02;
 
-/// The workload.
+/// A workload that sends and consumes normal messages.
 #[derive(Clone, Debug)]
 pub struct Queue {
-    /// Its topic; the group is called the same.
+    /// The name of both the topic and the consumer group.
     pub topic: String,
-    /// Sends a second.
+    /// The number of messages sent per second.
     pub rate_per_s: f64,
-    /// Sends that may be under way.
+    /// The maximum number of sends in flight.
     pub senders: usize,
-    /// Which share of first deliveries is not acknowledged, 0 to 1.
+    /// The probability, from 0 to 1, that a first delivery is not acknowledged.
     pub abandon: f64,
-    /// Bytes of a body; at least the value itself.
+    /// The size to which bodies are padded. A longer value is not truncated.
     pub body_bytes: usize,
 }
 
@@ -93,7 +95,7 @@ pub(super) async fn receive_all(queue: Queue, context: Context) {
     while members.join_next().await.is_some() {}
 }
 
-/// Acknowledges what comes, but for this share of first deliveries.
+/// Receives and acknowledges messages, but abandons first deliveries with probability `abandon`.
 pub(super) async fn receive(mut member: Member, abandon: f64, mut random: ChaCha8Rng) {
     while !member.context.end.is_cancelled() {
         for delivery in member.receive(16).await {

@@ -1,10 +1,11 @@
-//! Consumers that do not just acknowledge: they keep a message to themselves until it comes again, give
-//! it back at once, ask for more time and acknowledge with the receipt they then have, or acknowledge
-//! when it is too late. Each message is acknowledged in the end, after at most [`ATTEMPTS_MAX`]
-//! deliveries.
+//! The redelivery workload.
 //!
-//! The checker `duplicate` knows for how long each delivery was invisible, that attempts grow, and that
-//! a receipt speaks for one delivery.
+//! Consumers randomly let a delivery expire, return it for a retry, extend it and acknowledge with
+//! the new receipt handle, or acknowledge after it has expired. Every message is acknowledged after
+//! at most [`ATTEMPTS_MAX`] deliveries.
+//!
+//! The `duplicate` checker verifies that each delivery stays invisible for its duration, that
+//! attempt numbers increase, and that a receipt handle is valid for only one delivery.
 
 use std::time::Duration;
 
@@ -17,18 +18,19 @@ use super::native::Delivery;
 use super::queue::{RECEIVERS, send_all};
 use super::{Context, Queue, Workload};
 
-/// Less than what makes a message a dead letter.
+/// Below the number of attempts after which a message is dead-lettered.
 const ATTEMPTS_MAX: u32 = 4;
-/// A message that was given back comes again after this.
+/// The delay before a returned message is redelivered.
 const GIVEN_BACK: Duration = Duration::from_millis(500);
-/// Longer than messages are invisible otherwise, so that an extension that does not hold shows.
+/// Longer than the normal invisible duration, so that a lost extension is detected.
 const EXTENDED: Duration = Duration::from_secs(20);
-/// How long a message is kept before it is acknowledged, where it was extended.
+/// The delay before an extended delivery is acknowledged.
 const KEPT: Duration = Duration::from_secs(12);
-/// When an old receipt is tried: the message came to somebody else meanwhile, who may still have it.
+/// The delay before acknowledging with an expired receipt handle. By then the message was
+/// redelivered to another consumer, where it may still be in flight.
 const TOO_LATE: Duration = Duration::from_secs(13);
 
-/// The workload.
+/// A workload whose consumers abandon, return and extend deliveries.
 #[derive(Clone, Copy, Debug)]
 pub struct Redelivery;
 
@@ -62,7 +64,7 @@ async fn consume(queue: Queue, context: Context) {
 struct Keeper {
     member: Member,
     random: ChaCha8Rng,
-    /// What waits to be acknowledged.
+    /// The tasks that acknowledge deliveries after a delay.
     kept: JoinSet<()>,
 }
 
@@ -78,7 +80,7 @@ impl Keeper {
     }
 
     async fn handle(&mut self, mut delivery: Delivery) {
-        // Once nothing more is sent, what is left is taken without ado.
+        // On the last attempt, and after sending stops, always acknowledge.
         let is_last = delivery.seen.attempt >= ATTEMPTS_MAX;
         let is_plain = is_last || self.member.context.stop.is_cancelled();
         let choice = if is_plain { 9 } else { self.random.random_range(0..10) };
@@ -95,7 +97,8 @@ impl Keeper {
         }
     }
 
-    /// Acknowledges later, by somebody else, so that the next receive need not wait for it.
+    /// Acknowledges after `time` from a separate history process, so that the next receive does not
+    /// wait.
     fn keep(&mut self, delivery: Delivery, time: Duration) {
         let member = self.member.another();
         self.kept.spawn(async move {

@@ -1,10 +1,11 @@
-//! Sends that are repeated on purpose, with the same message id: after they were acknowledged, at once
-//! and seconds later, when another broker leads; at the same time, by another client; and after they
-//! were given up in the middle. Each message is stored once, and each repetition is answered with the
-//! place of the first.
+//! The idempotent send workload: deliberately resends messages with the same id.
 //!
-//! What is promised of that is what the checkers demand of all sends: a value lies at one place
-//! (`duplicate`), and that is the one that every producer of it was told (`one_value`).
+//! A duplicate is sent right after the acknowledgement, seconds later under another leader,
+//! concurrently by another client, or after cancelling the first attempt. Each message must be
+//! stored once, and every duplicate must return the position of the original.
+//!
+//! The general checkers cover this: `duplicate` verifies that a value is stored at one position,
+//! and `one_value` that every producer received that position.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,21 +20,21 @@ use super::queue::receive_all;
 use super::sender::Caller;
 use super::{Context, Pace, Queue, Workload};
 
-/// Copies at the same time.
+/// The number of clients that send the same message concurrently.
 const TOGETHER: usize = 3;
-/// Acknowledged messages that a sender may repeat later: some seconds of them.
+/// The number of acknowledged messages that a sender keeps for resending: several seconds' worth.
 const REMEMBERED: usize = 40;
-/// A send is given up after up to this time, about what an acknowledgement takes.
+/// The maximum delay before a send is cancelled, roughly the latency of a send.
 const HASTE_MS_MAX: u64 = 20;
 
-/// The group is called the same.
+/// The name of both the topic and the consumer group.
 const TOPIC: &str = "chaos-retried";
-/// Messages a second; about two sends each.
+/// The number of distinct messages per second. Each is sent about twice.
 const RATE_PER_S: f64 = 60.0;
-/// Messages that may be under way.
+/// The maximum number of distinct messages in flight.
 const SENDERS: u64 = 24;
 
-/// The workload.
+/// A workload that resends messages with the same id.
 #[derive(Clone, Copy, Debug)]
 pub struct Retried;
 
@@ -54,7 +55,7 @@ impl Workload for Retried {
 
 async fn send_all(context: Context) {
     let mut producers = Vec::new();
-    // Each copy by a client of its own, which has its own connections and chooses its own queue.
+    // Each duplicate uses a separate client, with separate connections and queue selection.
     for _ in 0..TOGETHER {
         let Some(producer) = Caller::start(&context, TOPIC).await else { return };
         producers.push(producer);
@@ -101,12 +102,12 @@ impl Sender {
         one || two || three
     }
 
-    /// Gives up, not knowing what became of it, and sends it again at once.
+    /// Cancels a send while its outcome is unknown, and immediately resends the message.
     async fn send_hastily(&mut self, letter: &OutgoingMessage) -> bool {
         let patience = Duration::from_millis(self.random.random_range(0..HASTE_MS_MAX));
         let begun = tokio::time::timeout(patience, self.send(0, letter)).await;
         if begun.is_err() {
-            // The line of its begin stays without an end, and a process does one thing at a time.
+            // The cancelled operation stays open in the history, so continue as a new process.
             self.copies[0].process = self.copies[0].context.recorder.process();
         }
         self.send(1, letter).await

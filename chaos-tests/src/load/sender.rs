@@ -1,4 +1,4 @@
-//! Producers that make one call at a time. Each call is an operation of the history.
+//! Producers that send one request at a time and record each request in the history.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,14 +12,14 @@ use super::Context;
 use super::native::{Check, Client, Role, message};
 use crate::history::{Action, Kind};
 
-/// Before a call that failed is repeated.
+/// The delay before a failed request is retried.
 pub(super) const PAUSE: Duration = Duration::from_millis(50);
-/// For the last message to be acknowledged, once no further ones are sent.
+/// The time for which a send is still retried after the workload stops.
 const LAST_LIMIT: Duration = Duration::from_secs(30);
-/// Before a client that did not find a broker is started again.
+/// The delay before retrying the start of a producer that found no broker.
 const START_PAUSE: Duration = Duration::from_millis(200);
 
-/// Sends with its own gRPC calls.
+/// A producer that uses the raw gRPC client.
 #[derive(Clone)]
 pub(super) struct Sender {
     pub(super) client: Arc<Client>,
@@ -29,23 +29,24 @@ pub(super) struct Sender {
 }
 
 impl Sender {
-    /// With a client of its own. Also returns what brokers ask this client. None: there are no brokers.
+    /// Creates a sender with a new client, and returns it with the receiver of its transaction
+    /// checks. Returns `None` if a broker address is invalid.
     pub(super) fn start(context: &Context, topic: &str) -> Option<(Self, mpsc::Receiver<Check>)> {
         let (client, checks) = Client::start(&context.brokers, Role::Producer(topic)).ok()?;
         let (topic, process) = (topic.to_owned(), context.recorder.process());
         Some((Self { client, topic, context: context.clone(), process }, checks))
     }
 
-    /// Another sender with the same client.
+    /// Returns a new history process that shares this sender's client.
     pub(super) fn another(&self) -> Self {
         Self { process: self.context.recorder.process(), ..self.clone() }
     }
 
-    /// Sends a message, and repeats that with its id until it is acknowledged; returns the id and the answer.
-    /// None: it was given up.
+    /// Sends a message and retries with the same id until it is acknowledged. Returns the id and
+    /// the response, or `None` if retries still fail `LAST_LIMIT` after the workload stops.
     pub(super) async fn send(&self, value: &str, kind: &Kind) -> Option<(String, SendResultEntry)> {
         let id = MessageId::generate().to_string();
-        // The others come into their queue later.
+        // Delayed and half messages are enqueued later, so their responses have no queue offset.
         let is_stored = matches!(kind, Kind::Fifo { .. } | Kind::Lite { .. });
         let mut stopped_at = None;
         loop {
@@ -70,7 +71,7 @@ impl Sender {
     }
 }
 
-/// Sends with the client library, which finds the brokers by the name servers.
+/// A producer that uses the client library, which discovers brokers through the name servers.
 #[derive(Clone)]
 pub(super) struct Caller {
     producer: Arc<Producer>,
@@ -80,14 +81,15 @@ pub(super) struct Caller {
 }
 
 impl Caller {
-    /// With a client of its own, as soon as that finds a broker. None: the run is over.
+    /// Starts a new producer, retrying until it finds a broker. Returns `None` if the workload
+    /// stops first.
     pub(super) async fn start(context: &Context, topic: &str) -> Option<Self> {
         let options = ProducerOptions::new(context.endpoints.clone(), topic);
         let producer = loop {
             if let Ok(producer) = Producer::start(options.clone()).await {
                 break producer;
             }
-            // It may begin in the middle of a fault.
+            // The producer may be starting during a fault.
             tokio::select! {
                 () = context.stop.cancelled() => return None,
                 () = tokio::time::sleep(START_PAUSE) => (),
@@ -97,12 +99,12 @@ impl Caller {
         Some(Self { producer: Arc::new(producer), topic, context: context.clone(), process })
     }
 
-    /// Another caller with the same client.
+    /// Returns a new history process that shares this producer's client.
     pub(super) fn another(&self) -> Self {
         Self { process: self.context.recorder.process(), ..self.clone() }
     }
 
-    /// The value in the history is the body without the spaces at its end.
+    /// Sends and records a message. Its value in the history is the body without trailing padding.
     pub(super) async fn send(&self, message: &OutgoingMessage) -> Result<(), Outcome> {
         let body = String::from_utf8_lossy(&message.body);
         let value = body.trim_end();

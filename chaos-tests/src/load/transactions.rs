@@ -1,8 +1,10 @@
-//! Transactions: half messages that are committed, rolled back, left to the broker's question, or never
-//! decided. Decisions are repeated, and contradicted; none of that may change what was decided.
+//! The transaction workload.
 //!
-//! What is to become of a message stands at the end of its value, so that any producer can answer for
-//! it. The checker is `transactions`.
+//! Half messages are committed, rolled back, resolved on the broker's transaction check, or never
+//! resolved. Producers also repeat and contradict decisions, which must not change the outcome.
+//! Each value ends with its planned outcome, so that any producer can respond to a check.
+//!
+//! The `transactions` checker verifies the history.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,29 +24,30 @@ use super::sender::{PAUSE, Sender};
 use super::{Context, Pace, Workload};
 use crate::history::{Action, Kind};
 
-/// Ends of one transaction.
+/// The maximum number of attempts to end a transaction.
 const ATTEMPTS: u32 = 4;
-/// For everything to be decided, once nothing more is sent: longer than all the broker's questions take.
+/// The timeout for all transactions to be resolved after sending stops. Longer than the broker's
+/// full series of checks.
 const DECIDED_LIMIT: Duration = Duration::from_secs(45);
 const DECIDED_PAUSE: Duration = Duration::from_millis(500);
-/// Of some messages: how long the broker is to wait before it asks.
+/// The delay before the first transaction check, which some messages request.
 const RECOVERY_MS: u64 = 3_000;
-/// A decision is contradicted or repeated within this time.
+/// The maximum delay before a decision is repeated or contradicted.
 const AGAIN_MS_MAX: u64 = 3_000;
-/// Producers, each with streams to all brokers.
+/// The number of producer clients, each with a telemetry stream to every broker.
 const PRODUCERS: usize = 3;
 
-/// The group is called the same.
+/// The name of both the topic and the consumer group.
 const TOPIC: &str = "chaos-transactions";
-/// Messages that may be under way.
+/// The maximum number of sends in flight.
 const SENDERS: usize = 24;
-/// Members of the group.
+/// The number of consumers in the group.
 const MEMBERS: usize = 4;
 
-/// The workload.
+/// A workload that sends, resolves and consumes transactional messages.
 #[derive(Clone, Copy, Debug)]
 pub struct Transactions {
-    /// Messages a second.
+    /// The number of messages sent per second.
     pub rate_per_s: f64,
 }
 
@@ -76,15 +79,15 @@ impl Workload for Transactions {
     }
 }
 
-/// What is to become of a message.
+/// The planned outcome of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Plan {
     Commit,
     RollBack,
-    /// When the broker asks.
+    /// Commits only in response to a transaction check.
     CommitWhenAsked,
     RollBackWhenAsked,
-    /// Nobody ever says.
+    /// Never resolves the transaction.
     Silence,
 }
 
@@ -123,7 +126,8 @@ impl Plan {
         Self::ALL.into_iter().find(|plan| plan.word() == word)
     }
 
-    /// What a producer says without being asked: whether to commit.
+    /// Returns whether the producer commits right after the send, or `None` if it waits for a
+    /// check.
     fn at_once(self) -> Option<bool> {
         match self {
             Self::Commit => Some(true),
@@ -132,7 +136,8 @@ impl Plan {
         }
     }
 
-    /// What it answers.
+    /// Returns whether the producer commits on a transaction check, or `None` if it ignores the
+    /// check.
     fn when_asked(self) -> Option<bool> {
         match self {
             Self::Commit | Self::CommitWhenAsked => Some(true),
@@ -156,7 +161,7 @@ async fn send_all(rate_per_s: f64, context: Context) {
         senders.spawn(send(producers[number % PRODUCERS].another(), random, pace.clone()));
     }
     while senders.join_next().await.is_some() {}
-    // Nothing is left when consumers are asked whether they have taken everything.
+    // Wait for all transactions, so that none is pending when the drill checks the backlog.
     let since = Instant::now();
     for admin in context.admin.iter().cycle() {
         let left = undecided(&context.recorder, admin, TOPIC).await;
@@ -173,7 +178,7 @@ async fn send(sender: Sender, mut random: ChaCha8Rng, pace: Arc<Pace>) {
     while let Some(number) = pace.turn(&sender.context.stop).await {
         let plan = Plan::of(number);
         let value = format!("{}-{number}-{}", sender.topic, plan.word());
-        // Whoever decides at once is to be asked only if that did not get through.
+        // A transaction that is resolved immediately should be checked only if that request fails.
         let recovery_ms = if plan.at_once().is_none() && number % 2 == 0 { RECOVERY_MS } else { 0 };
         let sent = sender.send(&value, &Kind::Half { recovery_ms }).await;
         let Some((message_id, sent)) = sent else { continue };
@@ -194,7 +199,7 @@ async fn send(sender: Sender, mut random: ChaCha8Rng, pace: Arc<Pace>) {
     while again.join_next().await.is_some() {}
 }
 
-/// Answers what a producer is asked.
+/// Responds to transaction checks with the planned outcomes.
 async fn answer(sender: Sender, mut checks: mpsc::Receiver<Check>) {
     while let Some(check) = checks.recv().await {
         let value = value(&check.message);
@@ -209,7 +214,8 @@ async fn answer(sender: Sender, mut checks: mpsc::Receiver<Check>) {
 }
 
 impl Sender {
-    /// Tells how it ended, until that is answered.
+    /// Ends a transaction, retrying up to `ATTEMPTS` times until a broker accepts or rejects the
+    /// request.
     async fn end(&self, value: &str, transaction: &Transaction, commit: bool, checked: bool) {
         for _ in 0..ATTEMPTS {
             let call = self.client.end_transaction(&self.topic, transaction, commit, checked);

@@ -1,4 +1,4 @@
-//! How good each directed link is, changeable while data flows, and what it did.
+//! Directed links between hosts: their adjustable quality and their fault counters.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,30 +12,30 @@ use rand_chacha::ChaCha8Rng;
 use serde::Serialize;
 use tokio::sync::watch;
 
-/// How late lost data comes: the shortest time after which Linux sends again.
+/// The initial delay of lost data, which is Linux's minimum TCP retransmission timeout.
 const RETRANSMIT: Duration = Duration::from_millis(200);
-/// Losses of the same data, at most. Each doubles that time.
+/// The maximum number of retransmissions of one chunk. Each one doubles the timeout.
 const RETRANSMITS_MAX: u32 = 6;
 
-/// How one directed link treats data. Each probability applies to one read from a connection.
+/// The behaviour of one directed link. Probabilities apply per chunk read from a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Quality {
-    /// A link that is down holds all data until it is up.
+    /// Whether the link is up. A link that is down buffers all data until it is up again.
     pub up: bool,
-    /// Added to everything.
+    /// The fixed latency added to every chunk.
     pub delay_ms: u64,
-    /// Up to this is added to the delay. It does not change the order.
+    /// The maximum random latency added to the delay. Jitter does not reorder data.
     pub jitter_ms: u64,
-    /// Probability that data is lost, and comes when TCP has sent it again.
+    /// The probability that a chunk is lost and arrives only after a TCP retransmission.
     pub loss: f64,
-    /// Probability that a bit flips which no checksum of the network shows.
+    /// The probability of a bit flip that network checksums do not detect.
     pub corrupt: f64,
-    /// What exceeds it waits.
+    /// The bandwidth limit, if any. Excess data is queued.
     pub rate_bytes_per_s: Option<u64>,
 }
 
 impl Quality {
-    /// A link that changes nothing.
+    /// A link without faults or added latency.
     pub const PERFECT: Self = Self {
         up: true,
         delay_ms: 0,
@@ -46,30 +46,30 @@ impl Quality {
     };
 }
 
-/// What links did.
+/// Counts of the faults that links have injected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Streams and new connections that waited for a link that was down.
+    /// The number of streams and new connections that blocked on a link that was down.
     pub held: u64,
-    /// What was late since it was lost.
+    /// The number of chunks that were delayed by a simulated retransmission.
     pub lost: u64,
-    /// Bits that flipped.
+    /// The number of flipped bits.
     pub corrupted: u64,
-    /// What left later than at once.
+    /// The number of chunks that were delayed for any reason.
     pub delayed: u64,
 }
 
-/// One direction between two hosts, by name.
+/// A directed link, identified by the names of its two hosts.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Link {
-    /// The host that sends.
+    /// The sending host.
     pub from: String,
-    /// The host that receives.
+    /// The receiving host.
     pub to: String,
 }
 
 impl Link {
-    /// The direction from one host to another.
+    /// Creates the link that carries data from `from` to `to`.
     pub fn new(from: &str, to: &str) -> Self {
         Self { from: from.to_owned(), to: to.to_owned() }
     }
@@ -81,14 +81,14 @@ impl fmt::Display for Link {
     }
 }
 
-/// All directed links between a fixed set of hosts. Functions fail if there is no such link.
+/// All directed links between a fixed set of hosts. Methods fail if given an unknown link.
 pub struct Links {
     hosts: Vec<String>,
     lines: BTreeMap<Link, Arc<Line>>,
 }
 
 impl Links {
-    /// Perfect ones. `seed` decides all that is left to chance.
+    /// Creates fault-free links between all hosts. `seed` determines all random decisions.
     pub(super) fn new(hosts: &[&str], seed: u64) -> Self {
         let mut random = ChaCha8Rng::seed_from_u64(seed);
         let line = |link| (link, Arc::new(Line::new(random.random())));
@@ -96,16 +96,16 @@ impl Links {
         Self { hosts: hosts.iter().map(|host| (*host).to_owned()).collect(), lines }
     }
 
-    /// All hosts.
+    /// Returns the names of all hosts.
     pub fn hosts(&self) -> &[String] {
         &self.hosts
     }
 
     pub(super) fn line(&self, link: &Link) -> anyhow::Result<Arc<Line>> {
-        self.lines.get(link).cloned().with_context(|| format!("there is no link {link}"))
+        self.lines.get(link).cloned().with_context(|| format!("unknown link {link}"))
     }
 
-    /// Changes some properties of some links, and leaves the others.
+    /// Applies `change` to the quality of each of `links`.
     pub fn change(&self, links: &[Link], change: impl Fn(&mut Quality)) -> anyhow::Result<()> {
         links.iter().try_for_each(|link| {
             self.line(link)?.quality.send_modify(&change);
@@ -113,27 +113,27 @@ impl Links {
         })
     }
 
-    /// Takes links down; their other properties stay.
+    /// Takes `links` down without changing their other properties.
     pub fn cut(&self, links: &[Link]) -> anyhow::Result<()> {
         self.change(links, |quality| quality.up = false)
     }
 
-    /// Brings links up; their other properties stay.
+    /// Brings `links` up without changing their other properties.
     pub fn mend(&self, links: &[Link]) -> anyhow::Result<()> {
         self.change(links, |quality| quality.up = true)
     }
 
-    /// Makes links perfect again.
+    /// Clears all faults of `links`.
     pub fn reset(&self, links: &[Link]) -> anyhow::Result<()> {
         self.change(links, |quality| *quality = Quality::PERFECT)
     }
 
-    /// Makes every link perfect again.
+    /// Clears all faults of every link.
     pub fn heal(&self) {
         self.lines.values().for_each(|line| _ = line.quality.send_replace(Quality::PERFECT));
     }
 
-    /// What some links did so far, together.
+    /// Returns the sum of the fault counters of `links`.
     pub fn counts(&self, links: &[Link]) -> anyhow::Result<Counts> {
         let mut sum = Counts::default();
         for link in links {
@@ -147,7 +147,7 @@ impl Links {
     }
 }
 
-/// One directed link, for all its connections together.
+/// The state of one directed link, shared by all connections that use it.
 pub(super) struct Line {
     quality: watch::Sender<Quality>,
     state: Mutex<State>,
@@ -156,7 +156,7 @@ pub(super) struct Line {
 struct State {
     random: ChaCha8Rng,
     counts: Counts,
-    /// When the rate limit lets the next data begin.
+    /// The time at which the bandwidth limit allows the next chunk to start.
     free_at: Instant,
 }
 
@@ -167,7 +167,7 @@ impl Line {
         Self { quality: watch::Sender::new(Quality::PERFECT), state }
     }
 
-    /// Decides what becomes of data that comes now. Returns when it leaves.
+    /// Applies the link's faults to a chunk that arrives now, and returns the time to forward it.
     pub fn judge(&self, bytes: &mut [u8]) -> Instant {
         let (now, quality) = (Instant::now(), *self.quality.borrow());
         let State { random, counts, free_at } = &mut *self.state.lock();
@@ -194,13 +194,13 @@ impl Line {
         leaves
     }
 
-    /// Returns once the link lets something through.
+    /// Waits until the link is up.
     pub async fn pass(&self) {
         let mut quality = self.quality.subscribe();
         let is_up = quality.borrow().up;
         if !is_up {
             self.state.lock().counts.held += 1;
-            // An error would mean that the link is gone, which this borrows.
+            // This cannot fail, because `self` owns the sender.
             drop(quality.wait_for(|quality| quality.up).await);
         }
     }

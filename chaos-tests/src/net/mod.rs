@@ -1,13 +1,14 @@
-//! The network between the processes of a cluster, where links can be broken. It needs no rights.
+//! Network fault injection between the processes of a cluster. It requires no privileges.
 //!
-//! All traffic goes through forwarders of TCP ([`Proxy`]). [`Links`] say for each ordered pair of hosts how good the link
-//! is, and count what it did. All hosts connect from one address, so `resident` finds out who it is.
+//! All traffic passes through a TCP [`Proxy`]. [`Links`] holds the quality and the fault counters
+//! of each ordered pair of hosts. All hosts connect from the same address, so the `resident` module
+//! identifies the source host by the process that owns the socket.
 //!
-//! TCP repairs what a network breaks, so links do what an application would see of it: lost or overtaken packets are late
-//! data, and a link that is down holds data until it is up. A connection through a link that is down is accepted, and then
-//! hangs.
+//! TCP hides packet-level faults, so the links simulate what an application observes. Lost or
+//! reordered packets become latency, and a link that is down buffers data until it is up. A new
+//! connection over a link that is down is accepted and then hangs.
 //!
-//! Not here: when to break what ([`crate::fault`]).
+//! [`crate::fault`] decides which links fail and when.
 
 mod link;
 pub mod preset;

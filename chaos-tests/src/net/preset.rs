@@ -1,17 +1,17 @@
-//! Which directed links to cut for the partitions that are known by name.
+//! Computes the directed links to cut for common kinds of network partition.
 //!
-//! Each function returns links between the hosts it is given and touches no others: whether clients
-//! are cut off too is decided by naming them or not.
+//! Each function returns only links between the hosts that it is given. To partition the clients
+//! too, include their host.
 
 use super::link::Link;
 
-/// Cuts one host off from the others, both ways.
+/// Returns the links that isolate `host` from `others` in both directions.
 pub fn isolate(host: &str, others: &[&str]) -> Vec<Link> {
     let others: Vec<&str> = others.iter().copied().filter(|other| *other != host).collect();
     partition(&[&[host], &others])
 }
 
-/// Splits hosts into groups that do not reach each other. Inside a group nothing changes.
+/// Returns the links between different groups. Links within a group are not included.
 pub fn partition(groups: &[&[&str]]) -> Vec<Link> {
     let mut cut = Vec::new();
     for (number, group) in groups.iter().enumerate() {
@@ -24,14 +24,14 @@ pub fn partition(groups: &[&[&str]]) -> Vec<Link> {
     cut
 }
 
-/// Drops what `from` sends to `to`; what `to` sends arrives.
+/// Returns the links from `from` to `to`, without the reverse direction.
 pub fn one_way(from: &[&str], to: &[&str]) -> Vec<Link> {
     let pairs = from.iter().flat_map(|from| to.iter().map(move |to| (*from, *to)));
     pairs.filter(|(from, to)| from != to).map(|(from, to)| Link::new(from, to)).collect()
 }
 
-/// Each host reaches only the two beside it, the last being beside the first. With five hosts each
-/// sees a majority, and no two see the same one. With fewer than four nothing is cut.
+/// Returns the links to cut so that each host reaches only its two neighbours in a ring. With five
+/// hosts, each sees a different majority. With fewer than four, the result is empty.
 pub fn ring(hosts: &[&str]) -> Vec<Link> {
     let size = hosts.len();
     let mut cut = Vec::new();
@@ -54,7 +54,7 @@ mod tests {
 
     const HOSTS: [&str; 5] = ["a", "b", "c", "d", "e"];
 
-    /// Whom each host still hears, in the order of `HOSTS`.
+    /// Returns, for each host in `HOSTS`, the hosts that can still reach it.
     fn heard(cut: &[Link]) -> Vec<String> {
         let cut: BTreeSet<&Link> = cut.iter().collect();
         let hears = |to: &str| -> String {

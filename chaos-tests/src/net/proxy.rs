@@ -1,7 +1,7 @@
-//! Forwarders of TCP on loopback that do to data what its link says.
+//! TCP proxies on the loopback interface that apply the faults of a link to its traffic.
 //!
-//! Hosts tell each other their addresses, so each port has one address for all clients. The process that connects shows
-//! which host it is.
+//! Hosts advertise their addresses to each other, so all peers must share one proxy address per
+//! port. The proxy identifies the source host by the process that opened the connection.
 
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener as StdTcpListener};
@@ -18,29 +18,31 @@ use tokio::time::{sleep_until, timeout};
 use super::link::{Line, Link, Links};
 use super::resident::Residents;
 
-/// The host of every process that is not a server: the harness and its clients. It has links like any other host.
+/// The host name of all processes other than servers: the harness and its clients. It has links
+/// like any other host.
 pub const CLIENTS: &str = "clients";
 
-/// What is read at once.
+/// The maximum size of one read from a connection.
 const CHUNK_BYTES_MAX: usize = 16 * 1024;
-/// Chunks on their way in one direction of a connection; then the sender has to wait.
+/// The maximum number of buffered chunks per direction before the sender sees backpressure.
 const CHUNKS_MAX: usize = 128;
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 
-/// The network of one run. All its forwarders stop when this is dropped.
+/// The simulated network of one run. Dropping it stops all forwarding.
 pub struct Proxy {
     links: Arc<Links>,
     residents: Residents,
     handle: Handle,
-    /// Until it is dropped.
+    /// `None` only during `drop`.
     runtime: Option<Runtime>,
 }
 
 impl Proxy {
-    /// Connects hosts, and [`CLIENTS`], perfectly. `seed` decides all that is left to chance.
+    /// Starts a fault-free network between `hosts` and [`CLIENTS`]. `seed` determines all random
+    /// decisions.
     pub fn start(hosts: &[&str], seed: u64) -> anyhow::Result<Self> {
         let hosts = [hosts, &[CLIENTS]].concat();
-        // Of its own, so that a busy test does not look like a slow network.
+        // Use a dedicated runtime, so that a busy test does not add network latency.
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("net-proxy")
@@ -54,12 +56,12 @@ impl Proxy {
         })
     }
 
-    /// The links, to change and to ask.
+    /// Returns the links, for injecting faults and reading counters.
     pub fn links(&self) -> &Links {
         &self.links
     }
 
-    /// What everybody else sees of a host.
+    /// Returns the proxy for inbound connections to `host`.
     pub fn front(&self, host: &str) -> Front {
         Front {
             links: self.links.clone(),
@@ -73,13 +75,13 @@ impl Proxy {
 impl Drop for Proxy {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
-            // Waiting is not allowed where tests are async. Sockets close within moments.
+            // Blocking is not allowed in async tests. The sockets close shortly afterwards.
             runtime.shutdown_background();
         }
     }
 }
 
-/// What everybody else sees of a host: forwarders to its ports.
+/// Forwards inbound connections to the ports of one host.
 #[derive(Clone)]
 pub struct Front {
     links: Arc<Links>,
@@ -90,17 +92,18 @@ pub struct Front {
 
 impl fmt::Debug for Front {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Front").field("host", &self.host).finish_non_exhaustive()
+        f.debug_struct("HostProxy").field("host", &self.host).finish_non_exhaustive()
     }
 }
 
 impl Front {
-    /// From now on this process is the host.
+    /// Registers `pid` as the host's process, replacing any previous one.
     pub fn moved_in(&self, pid: u32) {
         self.residents.note(&self.host, pid);
     }
 
-    /// A port of `address` that leads to `port` of it.
+    /// Starts forwarding a new port on `address` to `port` on the same address, and returns the new
+    /// port.
     pub fn open(&self, address: Ipv4Addr, port: u16) -> anyhow::Result<u16> {
         let listener = StdTcpListener::bind((address, 0))?;
         listener.set_nonblocking(true)?;
@@ -110,7 +113,8 @@ impl Front {
         let (front, target) = (self.clone(), SocketAddr::from((address, port)));
         self.runtime.spawn(async move {
             loop {
-                // An error of accept is one of that connection, or of too many open files.
+                // An accept error affects only one connection, or means that too many files are
+                // open.
                 match listener.accept().await {
                     Ok((stream, _)) => drop(tokio::spawn(front.clone().serve(stream, target))),
                     Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
@@ -121,7 +125,7 @@ impl Front {
     }
 
     async fn serve(self, stream: TcpStream, target: SocketAddr) {
-        // Errors end both connections, which is all there is to tell.
+        // An error closes both connections, so there is nothing else to report.
         drop(self.carry(stream, target).await);
     }
 
@@ -131,19 +135,19 @@ impl Front {
         let who = tokio::task::spawn_blocking(move || residents.who(near, far)).await?;
         let from = who.as_deref().unwrap_or(CLIENTS);
         if from == self.host {
-            // A host that asks itself needs no network.
+            // A connection from a host to itself bypasses the links.
             let mut onward = TcpStream::connect(target).await?;
             tokio::io::copy_bidirectional(&mut stream, &mut onward).await?;
             return Ok(());
         }
         let there = self.links.line(&Link::new(from, &self.host))?;
         let back = self.links.line(&Link::new(&self.host, from))?;
-        // What a handshake needs: both directions.
+        // A TCP handshake needs both directions.
         there.pass().await;
         back.pass().await;
         let state = stream.ready(Interest::READABLE | Interest::WRITABLE).await?;
         if state.is_read_closed() {
-            // It gave up before it would have been connected.
+            // The client closed the connection while the handshake was blocked.
             return Ok(());
         }
         let onward = timeout(CONNECT_LIMIT, TcpStream::connect(target)).await??;
@@ -156,14 +160,14 @@ impl Front {
     }
 }
 
-/// Carries one direction of a connection, until the end of the stream or an error.
+/// Forwards one direction of a connection until EOF or an error.
 async fn pump(line: &Line, reader: OwnedReadHalf, writer: OwnedWriteHalf) -> anyhow::Result<()> {
     let (queue, queued) = mpsc::channel(CHUNKS_MAX);
     tokio::try_join!(read(line, reader, queue), write(line, queued, writer))?;
     Ok(())
 }
 
-/// Bytes, and when they leave.
+/// The time at which to forward some bytes, and the bytes.
 type Chunk = (Instant, Vec<u8>);
 
 async fn read(
@@ -180,7 +184,7 @@ async fn read(
         let mut bytes = buffer[..length].to_vec();
         let leaves = line.judge(&mut bytes);
         if queue.send((leaves, bytes)).await.is_err() {
-            // The writer has failed and says why.
+            // The writer has failed and returns the error.
             return Ok(());
         }
     }
@@ -192,7 +196,7 @@ async fn write(
     mut writer: OwnedWriteHalf,
 ) -> anyhow::Result<()> {
     while let Some((leaves, bytes)) = queued.recv().await {
-        // Timers are rounded up, and most data leaves at once.
+        // Most chunks are due immediately. Skip the timer for them, because it rounds up.
         if leaves > Instant::now() {
             sleep_until(leaves.into()).await;
         }

@@ -1,8 +1,8 @@
-//! Who is at the other end of a connection, where all hosts connect from one address: told by the process
-//! that holds the socket.
+//! Identifies the source host of a connection by the process that owns its socket. All hosts
+//! connect from the same address, so the address cannot identify them.
 //!
-//! The kernel names the socket of a pair of addresses (`man sock_diag`), and `/proc/<pid>/fd` who holds it. Neither
-//! needs root for processes of the same user.
+//! `sock_diag(7)` maps an address pair to a socket inode, and `/proc/<pid>/fd` maps the inode to a
+//! process. Neither requires root for processes of the same user.
 
 use std::collections::HashMap;
 use std::io::Read;
@@ -17,18 +17,18 @@ const AF_NETLINK: i32 = 16;
 const NETLINK_SOCK_DIAG: i32 = 4;
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 
-/// The process of each host, by name. Cheap to clone.
+/// A shared map from host name to process id. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Residents(Arc<Mutex<HashMap<String, u32>>>);
 
 impl Residents {
-    /// From now on this process is the host.
+    /// Registers `pid` as the process of `host`, replacing any previous one.
     pub fn note(&self, host: &str, pid: u32) {
         self.0.lock().insert(host.to_owned(), pid);
     }
 
-    /// The host whose process has connected from `near` to `far`. None: it is nobody's, so a client's.
-    /// Reads files; not for a thread that others wait for.
+    /// Returns the host whose process connected from `near` to `far`, or `None` if no registered
+    /// process owns the socket, which means that a client does. Performs blocking file I/O.
     pub(super) fn who(&self, near: SocketAddr, far: SocketAddr) -> Option<String> {
         let (SocketAddr::V4(near), SocketAddr::V4(far)) = (near, far) else { return None };
         let inode = inode(near, far)?;
@@ -37,10 +37,11 @@ impl Residents {
     }
 }
 
-/// The inode of a socket; one that nobody holds has none. Not from `/proc/net/tcp`, which takes 5 ms to read.
+/// Returns the inode of a socket, or `None` if no process has it open. Uses netlink because reading
+/// `/proc/net/tcp` takes 5 ms.
 fn inode(local: SocketAddrV4, remote: SocketAddrV4) -> Option<u32> {
     let request: [&[u8]; 13] = [
-        // `nlmsghdr`: length, type, NLM_F_REQUEST, no sequence number and sender.
+        // `nlmsghdr`: length, type, NLM_F_REQUEST, and zero for the sequence number and sender.
         &72_u32.to_ne_bytes(),
         &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),
         &1_u16.to_ne_bytes(),
@@ -60,7 +61,8 @@ fn inode(local: SocketAddrV4, remote: SocketAddrV4) -> Option<u32> {
     let protocol = Some(NETLINK_SOCK_DIAG.into());
     let mut kernel = Socket::new(Domain::from(AF_NETLINK), Type::DGRAM, protocol).ok()?;
     kernel.send(&request.concat()).ok()?;
-    // `nlmsghdr`, and `inet_diag_msg`, which ends with the inode. An error has another type.
+    // The response is `nlmsghdr` followed by `inet_diag_msg`, whose last field is the inode. An
+    // error response has a different message type.
     let mut answer = [0_u8; 88];
     kernel.read_exact(&mut answer).ok()?;
     let inode = u32::from_ne_bytes(*answer.last_chunk()?);

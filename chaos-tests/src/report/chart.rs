@@ -1,4 +1,4 @@
-//! The chart of a page: rates of sends and deliveries and who led, under the faults of the run.
+//! The timeline chart of `report.html`: send and delivery rates, leadership, faults and violations.
 
 use std::collections::BTreeMap;
 
@@ -7,22 +7,22 @@ use super::summary::{cited, escape, seconds};
 use crate::check::{Outcome, View};
 use crate::history::{Action, Event};
 
-/// From the begin of a run to its end. The picture is scaled to the page.
+/// The width of the time axis in SVG units. The browser scales the chart to the page.
 const WIDTH: f64 = 1000.0;
 
-/// The chart divides the run into this many bars.
+/// The number of time buckets, each of which is drawn as one bar.
 const BARS: usize = 250;
 
-/// Width of a bar.
 const BAR_WIDTH: f64 = WIDTH / BARS as f64;
 
-/// Height of the highest bar.
+/// The height of the tallest bar in SVG units.
 const BAR_HEIGHT: f64 = 100.0;
 
-/// How long a node counts as leader after it said so: it is asked ten times a second.
+/// The time for which a node is drawn as leader after it reports that role. The status is polled
+/// every 100 ms.
 const LEADS_NS: u64 = 300_000_000;
 
-/// An SVG element.
+/// Renders the chart as an SVG element.
 pub(super) fn chart(run: &Run, events: &[Event]) -> String {
     let end_ns = events.iter().map(|event| event.time_ns).max().unwrap_or(0).max(1);
     let x = |time_ns: u64| time_ns.min(end_ns) as f64 / end_ns as f64 * WIDTH;
@@ -44,7 +44,7 @@ pub(super) fn chart(run: &Run, events: &[Event]) -> String {
             for (bar, foot) in feet.iter_mut().enumerate() {
                 let count = counts[part][bar];
                 if count > 0 {
-                    // A single one is seen, too.
+                    // The minimum height keeps a single operation visible.
                     let height = (count as f64 / most * BAR_HEIGHT).max(2.0);
                     let left = bar as f64 * BAR_WIDTH;
                     lanes += &format!("M{left} {foot:.1}h{BAR_WIDTH}v-{height:.1}h-{BAR_WIDTH}z");
@@ -100,12 +100,12 @@ pub(super) fn chart(run: &Run, events: &[Event]) -> String {
     format!("<svg viewBox=\"-90 0 1120 {height}\">\n{behind}{lanes}</svg>")
 }
 
-/// A name on the left.
+/// Renders a row label in the left margin.
 fn label(y: f64, text: &str) -> String {
     format!("<text x=\"-8\" y=\"{y}\" text-anchor=\"end\">{}</text>\n", escape(text))
 }
 
-/// Sends by their outcome, and messages received, in each part of the run.
+/// Counts the sends by outcome, and the received messages, in each time bucket.
 fn counts(events: &[Event], end_ns: u64) -> BTreeMap<&'static str, Vec<usize>> {
     let names = ["ok", "failed", "unknown", "received"];
     let mut counts = BTreeMap::from(names.map(|name| (name, vec![0; BARS])));
@@ -124,14 +124,14 @@ fn counts(events: &[Event], end_ns: u64) -> BTreeMap<&'static str, Vec<usize>> {
     counts
 }
 
-/// A time in which a node led.
+/// An interval in which a node was the leader.
 struct Lead {
     term: u64,
     from_ns: u64,
     to_ns: u64,
 }
 
-/// When each node said that it leads.
+/// Returns the intervals in which each node reported itself as leader.
 fn leaders(events: &[Event]) -> BTreeMap<&str, Vec<Lead>> {
     let mut nodes: BTreeMap<&str, Vec<Lead>> = BTreeMap::new();
     for event in events {

@@ -1,7 +1,10 @@
-//! What came of a run: `report.json` for machines; for people `summary.md`, and `report.html`, which is the same with a
-//! chart and needs no network.
+//! Writes the reports of a run.
 //!
-//! Not here: judgement. Findings and verdicts come with the [`Run`]; a report only shows them.
+//! - `report.json` is the machine-readable result.
+//! - `summary.md` lists the verdicts, violations and faults.
+//! - `report.html` is a self-contained page with the summary and a timeline chart.
+//!
+//! This module only renders results. The findings and the verdict arrive in the [`Run`].
 
 use std::path::Path;
 
@@ -18,53 +21,53 @@ const STYLE: &str = include_str!("page.css");
 
 const LEGEND: &str = "Sends: <b class=\"ok\">acknowledged</b>, <b class=\"failed\">failed</b>, \
     <b class=\"unknown\">unknown</b>. <b class=\"received\">Messages received</b>. \
-    <b class=\"leader\">Leader</b>, as the node itself says. Shaded: the numbered faults. \
+    <b class=\"leader\">Leader</b>, as reported by the node. Shaded: the numbered faults. \
     <b class=\"violation\">Vertical lines</b>: violations. Hover for details.";
 
-/// A run: one drill with one seed.
+/// The result of running one drill with one seed.
 #[derive(Clone, Debug, Serialize)]
 pub struct Run {
-    /// Name of the drill.
+    /// The name of the drill.
     pub drill: String,
-    /// Where its chance came from.
+    /// The seed of all random choices.
     pub seed: u64,
-    /// What was tested: `raftmq --version`.
+    /// The version under test, from `raftmq --version`.
     pub subject: String,
-    /// How long it took.
+    /// The duration of the run in milliseconds.
     pub duration_ms: u64,
-    /// The worst of all findings.
+    /// The most severe verdict among the findings.
     pub verdict: Verdict,
-    /// Every fault that was made.
+    /// The injected faults.
     pub faults: Vec<FaultWindow>,
-    /// What each checker found.
+    /// The finding of each checker.
     pub findings: Vec<Finding>,
-    /// The command that makes this run again.
+    /// The command line that repeats this run.
     pub command: String,
 }
 
-/// One fault of a run.
+/// The summary of one injected fault.
 #[derive(Clone, Debug, Serialize)]
 pub struct FaultWindow {
-    /// Its name.
+    /// The name of the fault.
     pub name: String,
-    /// Nodes or links.
+    /// The affected nodes or links.
     pub targets: Vec<String>,
-    /// Its settings.
+    /// The parameters of the fault.
     pub parameters: serde_json::Value,
-    /// From when to when, nanoseconds since the run began.
+    /// The start of the fault, in nanoseconds since the start of the run.
     pub begin_ns: u64,
-    /// See `begin_ns`.
+    /// The end of the fault, in nanoseconds since the start of the run.
     pub end_ns: u64,
-    /// Whether it had an effect.
+    /// Whether the fault had an effect.
     pub bit: bool,
-    /// What shows it.
+    /// The evidence that the fault did or did not have an effect.
     pub evidence: String,
-    /// The longest time between two acknowledged sends, up to the next fault.
+    /// The longest gap between acknowledged sends from this fault to the next, in milliseconds.
     pub write_gap_ms: u64,
 }
 
 impl FaultWindow {
-    /// The faults of a history.
+    /// Returns a summary of each fault in a history.
     pub(crate) fn all(events: &[Event]) -> Vec<Self> {
         let view = View::new(events);
         let last_ns = events.last().map_or(0, |event| event.time_ns);
@@ -78,7 +81,7 @@ impl FaultWindow {
             bit: window.bit.unwrap_or(false),
             evidence: match window.end {
                 Some(_) => window.evidence.unwrap_or_default().to_owned(),
-                None => "it was not ended".to_owned(),
+                None => "the fault never ended".to_owned(),
             },
             write_gap_ms,
         });
@@ -86,11 +89,11 @@ impl FaultWindow {
     }
 }
 
-/// Writes `report.json`, `report.html` and `summary.md` into `directory`, where `history.jsonl` with
-/// these `events` lies.
+/// Writes `report.json`, `report.html` and `summary.md` into `directory`, which should also contain
+/// the `history.jsonl` of `events`.
 ///
 /// # Errors
-/// A file could not be written.
+/// Returns an error if a file cannot be written.
 pub fn write(directory: &Path, run: &Run, events: &[Event]) -> anyhow::Result<()> {
     let summary = summary::summary(run, events);
     let page = format!(

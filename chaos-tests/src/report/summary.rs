@@ -1,4 +1,4 @@
-//! A run in one screen of Markdown.
+//! Renders a short Markdown summary of a run.
 
 use std::cmp::Reverse;
 
@@ -6,10 +6,10 @@ use super::Run;
 use crate::check::{Finding, Violation};
 use crate::history::Event;
 
-/// Violations of each finding that are shown.
+/// The maximum number of violations shown per finding.
 const VIOLATIONS_SHOWN: usize = 5;
 
-/// The text of `summary.md`, which means nothing to HTML.
+/// Returns the contents of `summary.md`, escaped so that they can be embedded in HTML.
 pub(super) fn summary(run: &Run, events: &[Event]) -> String {
     let mut findings: Vec<&Finding> = run.findings.iter().collect();
     findings.sort_by_key(|finding| Reverse(finding.verdict));
@@ -57,7 +57,7 @@ pub(super) fn summary(run: &Run, events: &[Event]) -> String {
     text
 }
 
-/// The lines that show a violation, the earliest first.
+/// Returns the events that a violation cites, in history order.
 pub(super) fn cited<'a>(events: &'a [Event], violation: &Violation) -> Vec<&'a Event> {
     let at = |index: &u64| events.binary_search_by_key(index, |event| event.index).ok();
     let mut cited: Vec<&Event> =
@@ -66,12 +66,12 @@ pub(super) fn cited<'a>(events: &'a [Event], violation: &Violation) -> Vec<&'a E
     cited
 }
 
-/// `12.345 s`.
+/// Formats nanoseconds as seconds, such as `12.345 s`.
 pub(super) fn seconds(time_ns: u64) -> String {
     format!("{:.3} s", time_ns as f64 / 1e9)
 }
 
-/// Foreign text, so that it stays in its cell and means nothing to HTML.
+/// Escapes arbitrary text for use in a Markdown table cell and in HTML.
 pub(super) fn escape(text: &str) -> String {
     let escaped = text.replace('&', "&amp;").replace('<', "&lt;").replace('|', "&#124;");
     escaped.replace(char::is_control, " ")

@@ -1,25 +1,25 @@
-//! The configuration files of a group, as text. Whatever is not named here has Apache's default.
+//! Renders the configuration files of a RocketMQ cluster. Omitted keys keep Apache's defaults.
 
 use std::fmt::Write;
 use std::path::Path;
 
-/// The one cluster, and the one replica group in it.
+/// The name of the cluster.
 const CLUSTER: &str = "compare";
-/// See [`CLUSTER`].
+/// The name of the cluster's only replica group (`brokerName`).
 pub(super) const GROUP: &str = "broker";
 
-/// How durable the brokers are asked to be.
+/// The durability configuration of the brokers.
 #[derive(Clone, Copy, Debug)]
 pub enum Setting {
-    /// As released: the master acknowledges what it has in memory, replicas follow.
+    /// Apache's defaults: the master acknowledges from memory and replicates asynchronously.
     Defaults,
-    /// An acknowledged message is flushed at the master, and each replica in sync has it, at least
-    /// one besides the master.
+    /// The master acknowledges a message after flushing it and replicating it to every in-sync
+    /// replica. At least one replica other than the master must be in sync.
     Strict,
 }
 
 impl Setting {
-    /// The keys that it adds to a broker's configuration.
+    /// Returns the keys to add to a broker's configuration.
     fn keys(self) -> &'static [(&'static str, &'static str)] {
         match self {
             Self::Defaults => &[],
@@ -32,31 +32,31 @@ impl Setting {
     }
 }
 
-/// Ports of the servers, all on loopback.
+/// The loopback ports of all servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ports {
-    /// Of name servers: routes.
+    /// The port of each name server.
     pub name_servers: Vec<u16>,
-    /// Of the controllers in them.
+    /// The port of the controller that is embedded in each name server.
     pub controllers: Vec<u16>,
-    /// Of brokers: clients; each also takes the port two below it.
+    /// The client port of each broker. A broker also listens on this port minus 2.
     pub brokers: Vec<u16>,
-    /// Of brokers: replicas.
+    /// The replication port of each broker (`haListenPort`).
     pub replicas: Vec<u16>,
-    /// Of the proxy: clients by gRPC.
+    /// The proxy's gRPC port.
     pub grpc: u16,
-    /// Of the proxy: clients by the older protocol, which nobody uses here.
+    /// The proxy's remoting port, which the tests do not use.
     pub remoting: u16,
 }
 
 impl Ports {
-    /// Addresses of name servers, as configuration wants them.
+    /// Returns the name server addresses in the format of `namesrvAddr`.
     pub fn name_servers(&self) -> String {
         addresses(&self.name_servers)
     }
 }
 
-/// A name server with its controller.
+/// Renders the configuration of a name server with an embedded controller.
 pub fn name_server(number: usize, ports: &Ports, data: &Path) -> String {
     let peers = ports.controllers.iter().enumerate();
     let peers: Vec<String> = peers.map(|(id, port)| format!("n{id}-127.0.0.1:{port}")).collect();
@@ -72,7 +72,7 @@ pub fn name_server(number: usize, ports: &Ports, data: &Path) -> String {
     ])
 }
 
-/// A broker of the group. Who is master, and each one's id, is the controller's word.
+/// Renders the configuration of a broker. The controller assigns its role and its id.
 pub fn broker(number: usize, ports: &Ports, setting: Setting, data: &Path) -> String {
     let mut pairs = vec![
         ("brokerClusterName", CLUSTER.to_owned()),
@@ -89,7 +89,7 @@ pub fn broker(number: usize, ports: &Ports, setting: Setting, data: &Path) -> St
         ("haListenPort", ports.replicas[number].to_string()),
         ("storePathRootDir", data.display().to_string()),
         ("storePathCommitLog", data.join("commitlog").display().to_string()),
-        // Files of 1 GiB are for machines that have them.
+        // The default of 1 GiB per file is too large for test machines.
         ("mappedFileSizeCommitLog", (64 << 20).to_string()),
         ("autoCreateTopicEnable", "false".to_owned()),
     ];
@@ -97,7 +97,7 @@ pub fn broker(number: usize, ports: &Ports, setting: Setting, data: &Path) -> St
     render(&pairs)
 }
 
-/// The proxy, which speaks gRPC with clients and keeps nothing.
+/// Renders the configuration of the stateless gRPC proxy.
 pub fn proxy(ports: &Ports) -> String {
     let fields = serde_json::json!({
         "rocketMQClusterName": CLUSTER,

@@ -1,15 +1,15 @@
-//! An Apache RocketMQ cluster of real processes on loopback, to be held beside RaftMQ: three name
-//! servers with a controller in each, three brokers of one replica group in controller mode, one
-//! proxy that speaks gRPC with clients.
+//! Runs an Apache RocketMQ cluster on the loopback interface, for comparison with RaftMQ.
 //!
-//! - [`servers`]: the released servers, fetched by `rocketmq/pom.xml`. Nothing of theirs is kept here.
-//! - [`config`]: what they are told.
-//! - [`single`]: a broker without replicas.
+//! The cluster has three name servers with embedded controllers, one replica group of three brokers
+//! in controller mode, and one gRPC proxy.
 //!
-//! Invariants: who is master is the controller's word, never a guess; what is not said in [`config`]
-//! has Apache's default.
+//! - [`servers`] fetches the release that `rocketmq/pom.xml` names and starts its servers. This
+//!   repository contains none of their files.
+//! - [`config`] renders their configuration. All other settings keep Apache's defaults.
+//! - [`single`] runs one broker without replicas.
 //!
-//! Not here: faults of anything but brokers. Name servers, controllers and the proxy stay up.
+//! The harness always queries the controllers for the current master. Faults affect only brokers;
+//! the name servers, controllers and proxy stay up.
 
 pub mod config;
 pub mod servers;
@@ -34,39 +34,39 @@ use crate::process::Process;
 use crate::until;
 
 const NAME_SERVERS: usize = 3;
-/// Of the group.
+/// The number of brokers in the replica group.
 pub const BROKERS: usize = 3;
 const QUEUES: u32 = 8;
 
-/// Java needs its time to start, on a busy machine.
+/// Generous, because a JVM starts slowly on a busy machine.
 const START_LIMIT: Duration = Duration::from_secs(180);
-/// Longer than an election of controllers and one of a master.
+/// Longer than a controller election followed by a master election.
 const MASTER_LIMIT: Duration = Duration::from_secs(120);
 const STOP_LIMIT: Duration = Duration::from_secs(90);
-/// How Java ends after SIGTERM: 128 and the number of the signal.
+/// The exit code of a JVM after SIGTERM: 128 plus the signal number.
 const TERMINATED: i32 = 143;
 
 const ANSWER_LIMIT: Duration = Duration::from_secs(3);
 
-/// Asks a controller who is master and who is in sync.
+/// The request code that queries a controller for the master and the in-sync replicas.
 const SYNC_STATES: i32 = 1006;
-/// A pull whose header has the filter.
+/// The `sysFlag` bit for a pull request whose header contains the subscription expression.
 const WITH_SUBSCRIPTION: u32 = 4;
 
-/// The processes; brokers are numbered from 0.
+/// The processes of a RocketMQ cluster. Brokers are numbered from 0.
 pub struct Cluster {
     servers: Servers,
     directory: PathBuf,
     ports: Ports,
-    // In the order in which they are killed at the end: clients' side first.
+    // The field order is the drop order: client-facing processes are killed first.
     proxy: Option<Process>,
     brokers: Vec<Option<Process>>,
     name_servers: Vec<Process>,
 }
 
 impl Cluster {
-    /// Starts a cluster with everything in `directory`, and waits until the group has a master and
-    /// all replicas are in sync.
+    /// Starts a cluster with all its files in `directory`, and waits until the replica group has a
+    /// master and all replicas are in sync.
     pub async fn start(directory: &Path, setting: Setting) -> anyhow::Result<Self> {
         let servers = Servers::fetch()?;
         let ports = ports();
@@ -90,14 +90,15 @@ impl Cluster {
             brokers,
             name_servers,
         };
-        let whole = until("all replicas in sync", START_LIMIT, async || cluster.whole().await);
+        let whole = until("all replicas to be in sync", START_LIMIT, async || cluster.whole().await);
         whole.await.with_context(|| cluster.log_tails())?;
         cluster.start_proxy().await.with_context(|| cluster.log_tails())?;
         Ok(cluster)
     }
 
-    /// The proxy makes a topic of its own when it starts, and ends if there is no master for it yet:
-    /// what the controllers know reaches name servers a little later.
+    /// Starts the proxy, and restarts it until it accepts connections. The proxy creates a system
+    /// topic at startup and exits if it finds no master, and the name servers learn of the master
+    /// slightly later than the controllers.
     async fn start_proxy(&mut self) -> anyhow::Result<()> {
         let Self { servers, directory, ports, proxy, .. } = self;
         let configuration = config::proxy(ports);
@@ -117,13 +118,13 @@ impl Cluster {
         .await
     }
 
-    /// What clients are given: the proxy.
+    /// Returns the proxy's gRPC address, which clients use as their endpoint.
     pub fn endpoint(&self) -> String {
         format!("127.0.0.1:{}", self.ports.grpc)
     }
 
     async fn replicas(&self) -> anyhow::Result<Replicas> {
-        let mut failed = anyhow::anyhow!("there is no controller");
+        let mut failed = anyhow::anyhow!("no controller is configured");
         let names = serde_json::json!([GROUP]).to_string();
         for port in &self.ports.controllers {
             let request = Frame::request(SYNC_STATES).with_body(names.clone());
@@ -135,7 +136,7 @@ impl Cluster {
         Err(failed)
     }
 
-    /// Makes a topic and a consumer group of that name at the master.
+    /// Creates a topic and a consumer group with the same name on the master.
     pub async fn create(&self, topic: &str) -> anyhow::Result<()> {
         let port = self.ports.brokers[self.leader().await?];
         create(port, &self.ports.name_servers, topic).await
@@ -157,20 +158,20 @@ impl Subject for Cluster {
         Self::create(self, topic).await
     }
 
-    /// The master, by the controllers' word.
+    /// Waits until the controllers report a master, and returns its number.
     async fn leader(&self) -> anyhow::Result<usize> {
         until("a master", MASTER_LIMIT, async || {
-            let port = self.replicas().await?.master.context("there is none")?;
+            let port = self.replicas().await?.master.context("no live master")?;
             let number = self.ports.brokers.iter().position(|broker| *broker == port);
-            number.context("the master is none of ours")
+            number.context("the master is not a broker of this cluster")
         })
         .await
     }
 
     async fn whole(&self) -> anyhow::Result<()> {
         let Replicas { master, in_sync } = self.replicas().await?;
-        master.context("there is no master")?;
-        ensure!(in_sync == self.brokers.len(), "{in_sync} replicas are in sync");
+        master.context("no live master")?;
+        ensure!(in_sync == self.brokers.len(), "only {in_sync} replicas are in sync");
         Ok(())
     }
 
@@ -179,11 +180,11 @@ impl Subject for Cluster {
     }
 
     async fn stop(&mut self, broker: usize) -> anyhow::Result<()> {
-        let mut process = self.brokers[broker].take().context("it is down already")?;
+        let mut process = self.brokers[broker].take().context("the broker is already down")?;
         process.terminate()?;
         let status = process.ended(STOP_LIMIT).await?;
         let orderly = status.success() || status.code() == Some(TERMINATED);
-        ensure!(orderly, "a stopped broker ended with {status}\n{}", process.log_tail());
+        ensure!(orderly, "the broker exited with {status} after SIGTERM\n{}", process.log_tail());
         Ok(())
     }
 
@@ -194,17 +195,17 @@ impl Subject for Cluster {
     }
 
     fn signal(&self, broker: usize, signal: &str) -> anyhow::Result<()> {
-        self.brokers[broker].as_ref().context("it is down")?.signal(signal)
+        self.brokers[broker].as_ref().context("the broker is down")?.signal(signal)
     }
 
-    /// At the master, which is where consumers read.
+    /// Reads all messages of a topic from the master, as consumers do.
     async fn stored(&self, topic: &str) -> anyhow::Result<Vec<Stored>> {
         let port = self.ports.brokers[self.leader().await?];
         let mut all = Vec::new();
         for queue in 0..QUEUES {
             let mut next = 0;
             while let Some((messages, following)) = pull(port, topic, queue, next).await? {
-                ensure!(following > next, "queue {queue} does not go on at {next}");
+                ensure!(following > next, "pull of queue {queue} is stuck at offset {next}");
                 all.extend(messages);
                 next = following;
             }
@@ -213,8 +214,8 @@ impl Subject for Cluster {
     }
 }
 
-/// Makes a topic and a consumer group of that name at the broker with this port, and waits until every name server knows the
-/// topic.
+/// Creates a topic and a consumer group with the same name on the broker at `port`, and waits until
+/// every name server has a route for the topic.
 async fn create(port: u16, name_servers: &[u16], topic: &str) -> anyhow::Result<()> {
     let request = Frame::request(codes::UPDATE_AND_CREATE_TOPIC)
         .with("topic", topic)
@@ -239,12 +240,12 @@ async fn create(port: u16, name_servers: &[u16], topic: &str) -> anyhow::Result<
     Ok(())
 }
 
-/// What the controllers know of the group.
+/// The state of the replica group, as reported by a controller.
 #[derive(Debug, PartialEq, Eq)]
 struct Replicas {
     /// The port of the master, if it is alive.
     master: Option<u16>,
-    /// How many are alive and in sync.
+    /// The number of replicas that are alive and in sync.
     in_sync: usize,
 }
 
@@ -263,7 +264,8 @@ impl Replicas {
     }
 }
 
-/// Messages from an offset on, and the offset behind them. `None`: the queue ends there.
+/// Pulls messages from `offset` and returns them with the next offset, or `None` at the end of the
+/// queue.
 async fn pull(
     port: u16,
     topic: &str,
@@ -287,18 +289,18 @@ async fn pull(
 
 fn pulled(answer: &Frame, offset: u64) -> anyhow::Result<Option<(Vec<Stored>, u64)>> {
     let number = |name: &str| -> anyhow::Result<u64> {
-        let number = answer.number(name).with_context(|| format!("no field {name}"))?;
+        let number = answer.number(name).with_context(|| format!("missing header field {name}"))?;
         Ok(number.try_into()?)
     };
     let end = number("maxOffset")?;
     match answer.code {
         codes::SUCCESS => {
-            let records = Record::decode_all(answer.body.clone()).context("no messages")?;
+            let records = Record::decode_all(answer.body.clone()).context("failed to decode messages")?;
             let messages: anyhow::Result<_> = records.into_iter().map(as_stored).collect();
             Ok(Some((messages?, number("nextBeginOffset")?)))
         }
         codes::PULL_NOT_FOUND | codes::PULL_OFFSET_MOVED if offset >= end => Ok(None),
-        code => bail!("code {code} at {offset} of {end}: {}", answer.remark),
+        code => bail!("pull failed with code {code} at offset {offset} of {end}: {}", answer.remark),
     }
 }
 
@@ -309,21 +311,21 @@ fn as_stored(record: Record) -> anyhow::Result<Stored> {
     })
 }
 
-/// Asks the server at a port of this machine. Apache's tool for operators takes seconds of processor time for each
-/// question, which would disturb what is measured.
+/// Sends a remoting request to a local port. Apache's admin tool needs seconds of CPU time per
+/// request, which would disturb the measurements.
 async fn call(port: u16, request: Frame) -> anyhow::Result<Frame> {
     let exchange = async {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
         stream.write_all(&request.encode()).await?;
-        read_frame(&mut stream, |_| true).await?.context("the server hung up")
+        read_frame(&mut stream, |_| true).await?.context("the server closed the connection")
     };
     let answer = tokio::time::timeout(ANSWER_LIMIT, exchange).await;
-    let asked = || format!("request {} at port {port}", request.code);
-    answer.context("no answer in time").flatten().with_context(asked)
+    let asked = || format!("request {} to port {port}", request.code);
+    answer.context("request timed out").flatten().with_context(asked)
 }
 
 fn success(answer: Frame) -> anyhow::Result<Frame> {
-    ensure!(answer.code == codes::SUCCESS, "code {}: {}", answer.code, answer.remark);
+    ensure!(answer.code == codes::SUCCESS, "request failed with code {}: {}", answer.code, answer.remark);
     Ok(answer)
 }
 
@@ -331,11 +333,11 @@ fn broker_name(number: usize) -> String {
     format!("broker-{}", number + 1)
 }
 
-/// A port that is free now and that no other call in this process returns. Below the range from which Linux takes the
-/// local port of an outgoing connection: while a server is down, nobody can take its port by accident.
+/// Returns a currently unused port that no other call in this process returns. The port is below
+/// Linux's ephemeral range, so an outgoing connection cannot take it while its server is down.
 fn free_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(20_000);
-    // Tests of several processes begin at different places.
+    // Concurrent test processes start at different ports.
     let begin = (std::process::id() % 100) as u16 * 100;
     loop {
         let port = begin + NEXT.fetch_add(1, Ordering::Relaxed);
@@ -345,7 +347,7 @@ fn free_port() -> u16 {
     }
 }
 
-/// Each broker also listens two ports below its own.
+/// Allocates the ports of all servers.
 fn ports() -> Ports {
     let some = |count: usize| (0..count).map(|_| free_port()).collect::<Vec<u16>>();
     let (name_servers, controllers) = (some(NAME_SERVERS), some(NAME_SERVERS));
@@ -353,7 +355,8 @@ fn ports() -> Ports {
     Ports { name_servers, controllers, brokers, replicas, grpc: free_port(), remoting: free_port() }
 }
 
-/// For clients of a broker, which also takes the port two below, and for its replicas.
+/// Allocates a broker's client port and replication port. The broker also listens on the client
+/// port minus 2, so three consecutive ports must be free.
 fn broker_ports() -> (u16, u16) {
     loop {
         let three = [free_port(), free_port(), free_port()];

@@ -1,4 +1,4 @@
-//! The servers of Apache RocketMQ: fetched as they were released, and started.
+//! Fetches and starts the released servers of Apache RocketMQ.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,16 +8,16 @@ use anyhow::{Context, ensure};
 use crate::paths;
 use crate::process::Process;
 
-/// The servers that a group consists of.
+/// The kind of a RocketMQ server process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Keeps routes; here with a controller inside.
+    /// A name server, which may embed a controller.
     NameServer,
-    /// Keeps messages.
+    /// A broker.
     Broker,
-    /// Speaks gRPC with clients.
+    /// A standalone gRPC proxy.
     Proxy,
-    /// Both in one process, as Apache's quick start has them.
+    /// A broker and a proxy in one process, as in Apache's quick start.
     BrokerWithProxy,
 }
 
@@ -46,8 +46,8 @@ impl Kind {
     }
 }
 
-/// What every server is started with, besides its heap. Released scripts ask for 8 GiB of heap in
-/// each broker, which a machine that has all servers has not.
+/// The JVM options of every server, except for the heap size. Apache's start scripts request 8 GiB
+/// of heap per broker, which is too much when one machine runs all servers.
 const JAVA_OPTIONS: [&str; 5] = [
     "-XX:+UseSerialGC",
     "-XX:MaxDirectMemorySize=1g",
@@ -56,28 +56,28 @@ const JAVA_OPTIONS: [&str; 5] = [
     "--add-opens=java.base/java.lang=ALL-UNNAMED",
 ];
 
-/// The released servers, in the target directory.
+/// The RocketMQ release in Cargo's target directory.
 #[derive(Debug)]
 pub struct Servers {
     library: PathBuf,
 }
 
 impl Servers {
-    /// Fetches them. Quick when they are there.
+    /// Fetches the release. Returns quickly if it is already cached.
     pub fn fetch() -> anyhow::Result<Self> {
         let out = paths::target()?.join("rocketmq-servers");
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("rocketmq/build.sh");
         let fetched = Command::new(script).env("SERVERS_OUT", &out).output();
-        let fetched = fetched.context("could not run rocketmq/build.sh")?;
+        let fetched = fetched.context("failed to run rocketmq/build.sh")?;
         ensure!(
             fetched.status.success(),
-            "could not fetch Apache RocketMQ\n{}",
+            "failed to fetch Apache RocketMQ\n{}",
             String::from_utf8_lossy(&fetched.stderr)
         );
         Ok(Self { library: out.join("lib") })
     }
 
-    /// Writes the configuration of a server, and starts it.
+    /// Writes a server's configuration file and starts the server.
     pub fn configure(
         &self,
         kind: Kind,
@@ -89,8 +89,8 @@ impl Servers {
         self.start(kind, name, directory)
     }
 
-    /// Starts a server that was configured before. It writes to the folder `name` of `directory`, and prints to files
-    /// beside that.
+    /// Starts a server whose configuration file already exists. Its data goes to
+    /// `<directory>/<name>`, and its output to files in `directory`.
     pub fn start(&self, kind: Kind, name: &str, directory: &Path) -> anyhow::Result<Process> {
         let home = directory.join(name).join("home");
         std::fs::create_dir_all(&home)?;
@@ -98,7 +98,7 @@ impl Servers {
         command
             .args(kind.heap())
             .args(JAVA_OPTIONS)
-            // Where logs go.
+            // RocketMQ writes its logs below `user.home`.
             .arg(format!("-Duser.home={}", home.display()))
             .arg("-cp")
             .arg(self.library.join("*"))

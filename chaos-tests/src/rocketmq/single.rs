@@ -1,4 +1,4 @@
-//! One broker of Apache RocketMQ, as somebody runs it who has not thought about it.
+//! Runs a single Apache RocketMQ broker without replicas or tuning.
 
 use std::path::Path;
 
@@ -10,15 +10,16 @@ use super::{START_LIMIT, broker_ports, create, free_port};
 use crate::process::Process;
 use crate::until;
 
-/// A name server and a broker.
+/// A RocketMQ name server and one broker.
 pub struct RocketMq {
-    /// `host:port`.
+    /// The name server's address as `host:port`.
     pub name_server: String,
     _processes: [Process; 2],
 }
 
 impl RocketMq {
-    /// Starts both, with everything in `directory`; the broker registers some seconds later.
+    /// Starts both servers with all their files in `directory`. The broker registers with the name
+    /// server a few seconds later.
     pub fn start(directory: &Path) -> anyhow::Result<Self> {
         let servers = Servers::fetch()?;
         let (names, name_server) = start_name_server(&servers, directory, free_port())?;
@@ -28,8 +29,8 @@ impl RocketMq {
         Ok(Self { name_server, _processes: [names, broker] })
     }
 
-    /// The same with a proxy in the broker's process, and with a topic and a consumer group called `topic`. Also returns
-    /// where clients of gRPC connect.
+    /// Starts a name server and a broker with an embedded proxy, and creates a topic and a consumer
+    /// group named `topic`. Also returns the gRPC endpoint.
     pub async fn with_proxy(directory: &Path, topic: &str) -> anyhow::Result<(Self, String)> {
         let servers = Servers::fetch()?;
         let (names_port, grpc_port, ports) = (free_port(), free_port(), broker_ports());
@@ -52,7 +53,7 @@ impl RocketMq {
     }
 }
 
-/// The process, and its address.
+/// Starts a name server and returns its process and address.
 fn start_name_server(
     servers: &Servers,
     directory: &Path,

@@ -1,4 +1,4 @@
-//! What consumers get, and when they get it again.
+//! Consumer scenarios: filters, redelivery, dead letters, load sharing, priorities and namespaces.
 
 use std::time::{Duration, Instant};
 
@@ -13,12 +13,14 @@ use tokio::sync::Mutex;
 use crate::refuse::ensure_refused;
 use crate::{Stage, merged, receive};
 
-/// Brokers have to accept 10 s. The rest is for a busy machine to acknowledge in.
+/// The invisible duration of a receive: the 10 s that brokers must accept, plus time for a busy
+/// machine to acknowledge.
 const INVISIBLE: Duration = Duration::from_secs(15);
 const SOON: Duration = Duration::from_secs(10);
 
+/// Checks that tag filters and SQL filters select the right messages.
 pub async fn tags_and_conditions_select(stage: &Stage<'_>) -> anyhow::Result<()> {
-    // In one queue: what is left out would come before what is not.
+    // With one queue, a wrongly delivered message would arrive before the expected ones.
     let (driver, topic, producer) = (stage.driver, stage.topic(1).await?, stage.name("producer"));
     driver.producer(&producer, &topic, json!({})).await?;
     let messages = [
@@ -53,12 +55,14 @@ pub async fn tags_and_conditions_select(stage: &Stage<'_>) -> anyhow::Result<()>
     Ok(())
 }
 
+/// Checks that a push consumer retries failed messages with backoff, and dead-letters them after
+/// the last attempt.
 pub async fn failed_messages_come_again_and_end_as_dead_letters(
     stage: &Stage<'_>,
 ) -> anyhow::Result<()> {
     let (driver, topic, group) = (stage.driver, stage.topic(3).await?, stage.name("group"));
     let (producer, consumer) = (stage.name("producer"), stage.name("consumer"));
-    // Classic consumers say themselves how often they try.
+    // Remoting consumers configure their retry count on the client.
     let mut backoff_ms = vec![0];
     if !stage.client.is_classic() {
         backoff_ms = vec![1_000, 2_000];
@@ -77,21 +81,23 @@ pub async fn failed_messages_come_again_and_end_as_dead_letters(
         let own: Vec<&Value> = events.iter().filter(|event| event["body"] == body).collect();
         ensure!(own.len() == 1 + retries, "{events:?}");
         for (number, event) in (1..).zip(&own) {
-            // A retry is the same message, as far as the application sees.
+            // To the application, a retry looks like the original message.
             ensure!((&event["topic"], &event["tag"]) == (&json!(topic), &json!("t")), "{event}");
-            ensure!(event["attempt"] == number, "{event} is attempt {number}");
+            ensure!(event["attempt"] == number, "expected attempt {number}: {event}");
         }
-        // The client for Node.js does not know such delays, and asks again at once.
+        // The Node.js client does not support a customized backoff, and retries immediately.
         for (pair, delay_ms) in own.windows(2).zip(&backoff_ms) {
-            let at_ms = |event: &Value| event["at_ms"].as_u64().context("no time");
+            let at_ms = |event: &Value| event["at_ms"].as_u64().context("the event has no time");
             let gap_ms = at_ms(pair[1])?.saturating_sub(at_ms(pair[0])?);
             let is_early = gap_ms < *delay_ms && stage.client != Client::Node;
-            ensure!(!is_early, "{} after {gap_ms} ms", pair[1]);
+            ensure!(!is_early, "{} was redelivered after only {gap_ms} ms", pair[1]);
         }
     }
     stage.until_dead(&group, &topic, "always").await
 }
 
+/// Checks that an unacknowledged message is redelivered after its invisible duration, and
+/// dead-lettered after the last attempt.
 pub async fn what_is_not_acknowledged_comes_again_and_ends_as_dead_letter(
     stage: &Stage<'_>,
 ) -> anyhow::Result<()> {
@@ -104,16 +110,16 @@ pub async fn what_is_not_acknowledged_comes_again_and_ends_as_dead_letter(
     stage.send_each(&topic, &sent).await?;
     let asked = Instant::now();
     let mut first = receive(driver, &consumer, COUNT, INVISIBLE).await?;
-    // The last one: the others would come again before it.
-    let left = first.pop().context("nothing came")?;
+    // Leave the last message unacknowledged, so that any wrong redelivery would arrive before it.
+    let left = first.pop().context("no message was received")?;
     for message in &first {
         driver.ask("ack", &consumer, json!({ "handle": message["handle"] })).await?;
     }
     let again = receive(driver, &consumer, 1, INVISIBLE).await?;
     let after = asked.elapsed();
-    ensure!(again[0]["message_id"] == left["message_id"], "{again:?} came instead of {left}");
+    ensure!(again[0]["message_id"] == left["message_id"], "received {again:?} instead of {left}");
     ensure!((&left["attempt"], &again[0]["attempt"]) == (&json!(1), &json!(2)), "{again:?}");
-    ensure!(after >= INVISIBLE, "it came again after {after:?}");
+    ensure!(after >= INVISIBLE, "the message was redelivered after only {after:?}");
     stage.until_dead(&group, &topic, left["body"].as_str().unwrap_or_default()).await?;
     stage.until_consumed(&group).await
 }
@@ -130,10 +136,10 @@ pub async fn the_invisible_time_can_be_changed(stage: &Stage<'_>) -> anyhow::Res
     };
     let changed = Instant::now();
     let new = change(&old).await?;
-    ensure!(new != old, "the handle stayed the same");
-    // A repetition, as after an answer that got lost.
-    ensure!(change(&old).await? == new, "a repeated change got another handle");
-    // The client for Go does not look at the answer.
+    ensure!(new != old, "the receipt handle did not change");
+    // The change is idempotent, so a client can retry it after a lost response.
+    ensure!(change(&old).await? == new, "a retried change returned a different handle");
+    // The Go client ignores the response to an acknowledgement.
     if stage.client != Client::Go {
         let stale = driver.ask("ack", &consumer, json!({ "handle": old })).await;
         ensure_refused(stale, Code::InvalidReceiptHandle, &[])?;
@@ -148,6 +154,8 @@ pub async fn the_invisible_time_can_be_changed(stage: &Stage<'_>) -> anyhow::Res
     driver.ask("ack", &consumer, json!({ "handle": again[0]["handle"] })).await.map(drop)
 }
 
+/// Checks that every consumer group receives all messages, and that the members of a group share
+/// them.
 pub async fn groups_get_everything_and_members_share_it(stage: &Stage<'_>) -> anyhow::Result<()> {
     const COUNT: usize = 60;
     let (driver, topic, group) = (stage.driver, stage.topic(8).await?, stage.name("group"));
@@ -159,14 +167,14 @@ pub async fn groups_get_everything_and_members_share_it(stage: &Stage<'_>) -> an
     stage.send_each(&topic, &sent).await?;
     let member = async |consumer: &str| {
         while merged(driver, &[&one, &two]).len() < COUNT {
-            // So few that none can take everything at once.
+            // Use small batches, so that neither member can receive everything at once.
             driver.take(consumer, 2).await?;
         }
         anyhow::Ok(driver.events(consumer).len())
     };
     let shares = tokio::try_join!(member(&one), member(&two))?;
     ensure!(bodies(&merged(driver, &[&one, &two])) == sent, "{shares:?}");
-    ensure!(shares.0 > 0 && shares.1 > 0, "one got everything: {shares:?}");
+    ensure!(shares.0 > 0 && shares.1 > 0, "one member received everything: {shares:?}");
     let (other, group) = (stage.name("other"), stage.name("other-group"));
     driver.consumer(&other, &group, &topic, json!({})).await?;
     let events = driver.until_events(&other, COUNT).await?;
@@ -174,19 +182,23 @@ pub async fn groups_get_everything_and_members_share_it(stage: &Stage<'_>) -> an
     Ok(())
 }
 
+/// Checks that 2,000 concurrently sent messages are each delivered exactly once.
 pub async fn thousands_of_messages_come_once(stage: &Stage<'_>) -> anyhow::Result<()> {
     const COUNT: usize = 2000;
     const UNDER_WAY: usize = 64;
-    /// Several clients that do this at once exceed their own time limits on two slow cores.
+    /// Runs this scenario for one client at a time. On two slow cores, concurrent runs exceed the
+    /// clients' timeouts.
     static TURN: Mutex<()> = Mutex::const_new(());
     let _turn = TURN.lock().await;
     let (driver, topic, group) = (stage.driver, stage.topic(8).await?, stage.name("group"));
     let (producer, consumer) = (stage.name("producer"), stage.name("consumer"));
     driver.consumer(&consumer, &group, &topic, json!({})).await?;
     driver.producer(&producer, &topic, json!({ "timeout_ms": 10_000 })).await?;
-    // Alone: the classic client for Go can fail sends that begin while it stores its first route.
+    // Send the first message alone: the Go remoting client can fail sends that start while it
+    // caches its first route.
     driver.send(&producer, &topic, &["first"], json!({})).await?;
-    // Classic clients repeat only a synchronous send that a busy broker refused. Their drivers have a thread for each.
+    // Remoting clients retry only synchronous sends when a busy broker rejects them. Their drivers
+    // use one thread per send.
     let how = if stage.client.is_classic() { "sync" } else { "async" };
     let begin = Instant::now();
     let sends = futures::stream::iter(1..COUNT).map(async |number| {
@@ -203,7 +215,7 @@ pub async fn thousands_of_messages_come_once(stage: &Stage<'_>) -> anyhow::Resul
     different.dedup();
     ensure!(
         (events.len(), different.len()) == (COUNT, COUNT),
-        "{} of {}",
+        "{} distinct messages in {} deliveries",
         different.len(),
         events.len()
     );
@@ -217,28 +229,29 @@ pub async fn higher_priorities_come_first(stage: &Stage<'_>) -> anyhow::Result<(
     let (producer, consumer) = (stage.name("producer"), stage.name("consumer"));
     driver.producer(&producer, &topic, json!({})).await?;
     for number in 0..COUNT {
-        // Not 0, which the client for Node.js takes for none.
+        // Avoid priority 0, which the Node.js client treats as unset.
         let priority = 1 + number % 3;
         let how = json!({ "priority": priority });
         driver.send(&producer, &topic, &[&priority.to_string()], how).await?;
     }
     driver.consumer(&consumer, &stage.name("group"), &topic, json!({ "kind": "simple" })).await?;
     while driver.events(&consumer).len() < COUNT {
-        // Fewer than there are of one priority.
+        // Receive fewer messages per batch than there are of each priority.
         driver.take(&consumer, 3).await?;
     }
     let events = driver.events(&consumer);
     let came = in_turn(&events);
     ensure!(came.is_sorted_by(|one, next| one >= next), "{came:?}");
     for event in &events {
-        // The client for Go does not tell.
+        // The Go client does not expose the priority.
         let told = &event["priority"];
         ensure!(told.is_null() || event["body"].as_str() == Some(&told.to_string()), "{event}");
     }
     Ok(())
 }
 
-/// Clients of two namespaces use the same names for their topic and their group.
+/// Checks that clients in two namespaces are isolated, although they use the same topic and group
+/// names.
 pub async fn namespaces_are_kept_apart(stage: &Stage<'_>) -> anyhow::Result<()> {
     const NAMESPACES: [&str; 2] = ["prod", "staging"];
     let (driver, topic, group) = (stage.driver, stage.name("topic"), stage.name("group"));
@@ -254,7 +267,7 @@ pub async fn namespaces_are_kept_apart(stage: &Stage<'_>) -> anyhow::Result<()> 
         driver.until_events(&consumer, 1).await?;
         stage.until_consumed(&format!("{namespace}%{group}")).await?;
         let events = driver.events(&consumer);
-        ensure!(bodies(&events) == [namespace], "{namespace} got {events:?}");
+        ensure!(bodies(&events) == [namespace], "{namespace} received {events:?}");
     }
     Ok(())
 }

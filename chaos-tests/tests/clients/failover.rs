@@ -1,4 +1,4 @@
-//! Brokers die while messages are sent and consumed.
+//! Failover scenarios: brokers are killed while clients send and consume.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -17,26 +17,29 @@ use crate::order::ensure_order_of_queues;
 use crate::{Stage, merged, start_driver};
 
 const KILLS: usize = 3;
-/// Consumers of one group that lock their queues.
+/// The IDs of two orderly consumers in one group. Orderly consumers lock their queues.
 const ORDERLY: [&str; 2] = ["one", "other"];
-/// Enough that some fall on each queue in a route.
+/// The number of message groups, which is large enough to cover every queue in a route.
 const MESSAGE_GROUPS: usize = 24;
-/// Messages of each message group: the first ones are on their way when the leader dies.
+/// The number of messages per message group. The first ones are in flight when the leader is
+/// killed.
 const OF_EACH_GROUP: usize = 20;
-/// How long a killed broker stays away.
+/// The time for which a killed broker stays down.
 const DEAD: Duration = Duration::from_millis(1_500);
-/// How long all are there before the next kill. A client that was connected to the dead one as a follower learns the next
-/// route after 30 s at the latest, but needs no new one: its sends go to other names meanwhile.
+/// The time for which all brokers are up before the next kill. A client that connected to the
+/// killed broker when it was a follower gets a new route within 30 s. It does not need one, because
+/// it sends to other broker names until then.
 const WHOLE: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(10);
 const DRAIN_LIMIT: Duration = Duration::from_secs(60);
-/// Until the leader hears of its followers.
+/// The time allowed for the routes to reflect the state of the leader's followers.
 const ROUTE_LIMIT: Duration = Duration::from_secs(30);
-/// Clients ask for routes every 30 s, and name servers know within some 4 s that a follower is away. The rest is for a busy
+/// The maximum time for which the queues of a dead follower may be unavailable. Clients poll routes
+/// every 30 s, and name servers detect a dead follower in about 4 s. The rest is slack for a busy
 /// machine.
 const REST_MAX: Duration = Duration::from_secs(45);
 
-/// A cluster and a client for this scenario alone.
+/// Starts a dedicated cluster and driver for one scenario.
 async fn start(stage: &Stage<'_>) -> anyhow::Result<(Cluster, Driver)> {
     let directory = stage.directory.join(stage.name("cluster"));
     std::fs::create_dir_all(&directory)?;
@@ -45,11 +48,14 @@ async fn start(stage: &Stage<'_>) -> anyhow::Result<(Cluster, Driver)> {
     Ok((cluster, driver))
 }
 
-/// Starts a producer. The 3 s of the default are enough, unless the machine is very busy.
+/// Starts a producer with a send timeout of 10 s. The default of 3 s is too short on a very busy
+/// machine.
 async fn start_producer(driver: &Driver, topic: &str) -> anyhow::Result<()> {
     driver.producer("producer", topic, json!({ "timeout_ms": 10_000 })).await
 }
 
+/// Kills the leader repeatedly, and checks that no send fails and that clustering, broadcast and
+/// orderly consumers receive every message.
 pub async fn nobody_notices_that_the_leader_died(stage: &Stage<'_>) -> anyhow::Result<()> {
     let (topic, group) = (stage.name("topic"), stage.name("group"));
     let (everybody, in_order) = (stage.name("everybody"), stage.name("in-order"));
@@ -89,28 +95,29 @@ pub async fn nobody_notices_that_the_leader_died(stage: &Stage<'_>) -> anyhow::R
         killed = killing => killed?,
         failed = sending => return failed.context("a send failed"),
     }
-    println!("{} sent, the longest took {longest:?}", sent.len());
+    println!("sent {} messages; the longest send took {longest:?}", sent.len());
     until("every message in each group", DRAIN_LIMIT, async || {
         for members in [&["consumer"][..], &["broadcast"], &ORDERLY] {
             let events = merged(&driver, members);
             let got: BTreeSet<_> = bodies(&events).into_iter().collect();
             let lacking = sent.iter().filter(|body| !got.contains(body.as_str())).count();
-            ensure!(lacking == 0, "{lacking} of {} are missing at {members:?}", sent.len());
+            ensure!(lacking == 0, "{lacking} of {} messages are missing at {members:?}", sent.len());
         }
         Ok(())
     })
     .await?;
     let broadcast = driver.events("broadcast");
     let (came, once) = (broadcast.len(), bodies(&broadcast).into_iter().collect::<BTreeSet<_>>());
-    ensure!(came == once.len(), "{came} broadcast messages came, {} of them once", once.len());
-    ensure_order_of_queues(&merged(&driver, &ORDERLY)).context("members that read in order")?;
+    ensure!(came == once.len(), "received {came} broadcast messages, but only {} distinct ones", once.len());
+    ensure_order_of_queues(&merged(&driver, &ORDERLY)).context("orderly consumers")?;
     let stored = cluster.stored(&topic).await?;
     let ids: BTreeSet<_> = stored.iter().map(|message| &message.id).collect();
-    ensure!(ids.len() == stored.len(), "{} are stored twice", stored.len() - ids.len());
+    ensure!(ids.len() == stored.len(), "{} messages are stored twice", stored.len() - ids.len());
     Ok(())
 }
 
-/// Clients try the messages of a message group at one queue only. The leader stays away: no client is saved by its return.
+/// Checks that FIFO sends survive the loss of the leader, although clients retry a message group at
+/// one queue only. The leader stays down, so that no client can depend on its return.
 pub async fn message_groups_do_not_notice_that_the_leader_died(
     stage: &Stage<'_>,
 ) -> anyhow::Result<()> {
@@ -135,7 +142,7 @@ pub async fn message_groups_do_not_notice_that_the_leader_died(
         driver.send("producer", topic, &["body"], how).await?;
         anyhow::Ok(begin.elapsed())
     };
-    // Each has its connection.
+    // Establish the connection of every message group before the kill.
     try_join_all((0..MESSAGE_GROUPS).map(send)).await?;
     let send_all = move |group: usize| async move {
         let mut longest = Duration::ZERO;
@@ -155,21 +162,21 @@ pub async fn message_groups_do_not_notice_that_the_leader_died(
     Ok(())
 }
 
-/// The follower that has the address of the first broker name.
+/// Returns the index of the follower that the routes assign to the first broker name.
 async fn named_follower(cluster: &Cluster) -> anyhow::Result<usize> {
     until("a follower in the routes", ROUTE_LIMIT, async || {
         let routes = cluster.routes().await?;
-        let route = routes.iter().flatten().next().context("there are none")?;
+        let route = routes.iter().flatten().next().context("there are no routes")?;
         let address = route::address(route, 0);
         let is_there = |it: &&RouteMember| route::address_at(it, 0) == address;
-        let member = route.members.iter().find(is_there).context("nobody has the address")?;
+        let member = route.members.iter().find(is_there).context("no member has the address")?;
         ensure!(member.node_id != route.leader_id, "the leader has the address");
         Ok(member.node_id as usize - 1)
     })
     .await
 }
 
-/// Sends until each broker name has taken a message; returns the bodies.
+/// Sends until every broker name has accepted a message, and returns the bodies.
 async fn send_to_all_names(
     driver: &Driver,
     producer: &str,
@@ -180,7 +187,7 @@ async fn send_to_all_names(
     let mut all = Vec::new();
     while !resting.is_empty() {
         let body = format!("{producer} {}", all.len());
-        // It goes to another name at once.
+        // If a broker name is unreachable, the client immediately retries at another.
         let sent = driver.send(producer, topic, &[&body], json!({})).await;
         let sent = sent.context("a send failed")?;
         resting.remove(sent["broker"].as_str().context("no broker name")?);
@@ -191,6 +198,8 @@ async fn send_to_all_names(
     Ok(all)
 }
 
+/// Measures how long the queues of a dead follower are unavailable: until the clients' next route
+/// poll, about 30 s.
 pub async fn queues_of_a_dead_follower_rest_for_half_a_minute(
     stage: &Stage<'_>,
 ) -> anyhow::Result<()> {
@@ -210,11 +219,12 @@ pub async fn queues_of_a_dead_follower_rest_for_half_a_minute(
     };
     let reading = async {
         until("a route without the dead follower", ROUTE_LIMIT, async || {
-            ensure!(named_follower(&cluster).await? != follower, "it still has its name");
+            ensure!(named_follower(&cluster).await? != follower, "the dead follower is still in the route");
             Ok(())
         })
         .await?;
-        // A new producer has the new route, so that messages wait for the consumer in the queues that rest.
+        // A new producer gets the new route, so it fills the queues that the consumer cannot reach
+        // yet.
         driver.producer("new", &topic, json!({ "timeout_ms": 10_000 })).await?;
         let sent = send_to_all_names(&driver, "new", &topic, killed).await?;
         until("messages of all broker names", DRAIN_LIMIT, async || {
@@ -229,7 +239,7 @@ pub async fn queues_of_a_dead_follower_rest_for_half_a_minute(
     };
     let (sent, read) = tokio::try_join!(sending, reading)?;
     println!(
-        "the queues of a dead follower took messages after {sent:?}, and were read after {read:?}"
+        "the queues of a dead follower accepted sends after {sent:?}, and were read after {read:?}"
     );
     report_measurement("dead_follower_queues_read_ms", read.as_millis());
     Ok(())

@@ -1,4 +1,5 @@
-//! Lite topics: many small ones within a topic, which consumers subscribe to one by one.
+//! Scenarios for lite topics: many small, ordered queues within one topic, which consumers
+//! subscribe to individually.
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use crate::{Stage, merged};
 
 const LANE: Lane = Lane::LiteTopic;
 const NAME_LENGTH_MAX: usize = 64;
-/// Clients tell the server all their subscriptions every 30 s.
+/// A wait that covers one full subscription sync, which clients send every 30 s.
 const SYNCED: Duration = Duration::from_secs(33);
 const SUSPENDED_MS: u64 = 5_000;
 
@@ -31,6 +32,7 @@ impl Stage<'_> {
     }
 }
 
+/// Checks that subscribing starts the delivery from a lite topic, and that unsubscribing stops it.
 pub async fn lite_subscriptions_come_and_go(stage: &Stage<'_>) -> anyhow::Result<()> {
     let driver = stage.driver;
     let (topic, group) = LANE.prepare(stage, CreateGroupRequest::default()).await?;
@@ -38,13 +40,13 @@ pub async fn lite_subscriptions_come_and_go(stage: &Stage<'_>) -> anyhow::Result
     let consumer = stage.lite("consumer", &group, &topic).await?;
     subscribe(stage, &consumer, "red").await?;
     driver.until_events(&consumer, 1).await?;
-    // Nothing was ever sent there.
+    // Subscribe to a lite topic that has never received a message.
     subscribe(stage, &consumer, "green").await?;
     LANE.send(stage, &topic, &["green-0"]).await?;
     driver.until_events(&consumer, 2).await?;
     driver.ask("unsubscribe", &consumer, json!({ "lite_topic": "red" })).await?;
     LANE.send(stage, &topic, &["red-1"]).await?;
-    // Red has the time of all these to come, and must not.
+    // These round trips give `red-1` time to arrive, which it must not.
     let mut expected = vec!["red-0", "green-0"];
     for body in ["green-1", "green-2", "green-3", "green-4", "green-5"] {
         LANE.send(stage, &topic, &[body]).await?;
@@ -64,6 +66,7 @@ pub async fn lite_subscriptions_come_and_go(stage: &Stage<'_>) -> anyhow::Result
     Ok(())
 }
 
+/// Checks that members receive their individual lite topics, and share a common one in order.
 pub async fn members_have_lite_topics_of_their_own_and_shared_ones(
     stage: &Stage<'_>,
 ) -> anyhow::Result<()> {
@@ -81,7 +84,7 @@ pub async fn members_have_lite_topics_of_their_own_and_shared_ones(
     let all = || merged(driver, &[&members[0].0, &members[1].0]);
     until("all messages", EVENT_LIMIT, async || {
         let came = all().len();
-        ensure!(came >= COLOURS.len() * EACH, "{came} came");
+        ensure!(came >= COLOURS.len() * EACH, "received only {came} messages");
         Ok(())
     })
     .await?;
@@ -95,14 +98,18 @@ pub async fn members_have_lite_topics_of_their_own_and_shared_ones(
     Ok(())
 }
 
+/// Checks that a lite topic with an in-flight message does not block other lite topics.
 pub async fn a_lite_topic_that_is_out_holds_up_no_other(stage: &Stage<'_>) -> anyhow::Result<()> {
     one_that_is_out_holds_up_no_other(stage, LANE).await
 }
 
+/// Checks that a lite topic resumes once its failing message has been dead-lettered.
 pub async fn the_last_attempt_lets_a_lite_topic_go_on(stage: &Stage<'_>) -> anyhow::Result<()> {
     the_last_attempt_lets_others_go_on(stage, LANE).await
 }
 
+/// Checks that a suspended lite topic does not block others, and that suspending does not count as
+/// an attempt.
 pub async fn a_suspended_lite_topic_holds_up_no_other(stage: &Stage<'_>) -> anyhow::Result<()> {
     let (driver, consumer) = (stage.driver, stage.name("consumer"));
     let (topic, group) = LANE.prepare(stage, CreateGroupRequest::default()).await?;
@@ -116,15 +123,16 @@ pub async fn a_suspended_lite_topic_holds_up_no_other(stage: &Stage<'_>) -> anyh
     LANE.send(stage, &topic, &["green-0"]).await?;
     let events = driver.until_events(&consumer, 4).await?;
     ensure!(in_turn(&events) == ["red-0", "green-0", "red-0", "red-1"], "{:?}", in_turn(&events));
-    let at_ms = |event: &Value| event["at_ms"].as_u64().context("no time");
+    let at_ms = |event: &Value| event["at_ms"].as_u64().context("the event has no time");
     let away_ms = at_ms(&events[2])?.saturating_sub(at_ms(&events[0])?);
-    ensure!(away_ms >= SUSPENDED_MS, "it came again after {away_ms} ms");
+    ensure!(away_ms >= SUSPENDED_MS, "the message was redelivered after only {away_ms} ms");
     ensure!(events.iter().all(|event| event["attempt"] == 1), "an attempt was counted: {events:?}");
     Ok(())
 }
 
 pub async fn lite_topics_have_quotas(stage: &Stage<'_>) -> anyhow::Result<()> {
-    // Names of one character: for Python longer ones count as several.
+    // Use one-character names, because the Python client subscribes to each character of a name
+    // separately.
     let two = CreateGroupRequest { lite_subscriptions_max: 2, ..Default::default() };
     let (driver, (topic, group)) = (stage.driver, LANE.prepare(stage, two).await?);
     let consumer = stage.lite("consumer", &group, &topic).await?;
@@ -145,6 +153,7 @@ pub async fn lite_topics_have_quotas(stage: &Stage<'_>) -> anyhow::Result<()> {
     LANE.send(stage, &small, &["r-1", "g-1"]).await
 }
 
+/// Checks that the latest subscriber takes over an exclusive lite topic.
 pub async fn who_subscribes_last_has_an_exclusive_lite_topic(
     stage: &Stage<'_>,
 ) -> anyhow::Result<()> {
@@ -152,7 +161,8 @@ pub async fn who_subscribes_last_has_an_exclusive_lite_topic(
     let (driver, (topic, group)) = (stage.driver, LANE.prepare(stage, exclusive).await?);
     let one = stage.lite("one", &group, &topic).await?;
     let two = stage.lite("two", &group, &topic).await?;
-    // Names of one character: the client for Python does not take longer ones from another member.
+    // Use one-character names, because the Python client cannot take a longer name over from
+    // another member.
     for lite_topic in ["r", "g"] {
         subscribe(stage, &one, lite_topic).await?;
     }
@@ -161,17 +171,17 @@ pub async fn who_subscribes_last_has_an_exclusive_lite_topic(
     subscribe(stage, &two, "r").await?;
     LANE.send(stage, &topic, &["r-1"]).await?;
     driver.until_events(&two, 1).await?;
-    // A former owner that was not told subscribes again with its next sync.
+    // A former owner that was not notified would resubscribe with its next sync.
     tokio::time::sleep(SYNCED).await;
     LANE.send(stage, &topic, &["r-2", "g-0"]).await?;
     let (of_one, of_two) =
         (driver.until_events(&one, 2).await?, driver.until_events(&two, 2).await?);
     ensure!(in_turn(&of_one) == ["r-0", "g-0"], "{of_one:?}");
     ensure!(in_turn(&of_two) == ["r-1", "r-2"], "{of_two:?}");
-    // Only the client for Java shows what it has.
+    // Only the Java client exposes its subscriptions.
     let left = driver.ask("subscribe", &one, json!({ "lite_topic": "g" })).await?;
     let left = &left["lite_topics"];
-    ensure!(left.is_null() || *left == json!(["g"]), "the former owner was not told: {left}");
+    ensure!(left.is_null() || *left == json!(["g"]), "the former owner was not notified: {left}");
     Ok(())
 }
 
@@ -183,7 +193,7 @@ pub async fn illegal_names_of_lite_topics_are_refused(stage: &Stage<'_>) -> anyh
     let consumer = stage.lite("consumer", &group, &topic).await?;
     subscribe(stage, &consumer, &longest).await?;
     driver.until_events(&consumer, 1).await?;
-    // Errors of clients that validate names themselves.
+    // Error fragments from the clients that validate names locally.
     let words = ["liteTopic", "lite_topic"];
     let too_long = format!("{longest}x");
     for name in [too_long.as_str(), " "] {
@@ -199,11 +209,13 @@ pub async fn illegal_names_of_lite_topics_are_refused(stage: &Stage<'_>) -> anyh
     Ok(())
 }
 
+/// Checks that another consumer takes over the lite topics of a killed consumer, including its
+/// in-flight message.
 pub async fn lite_topics_of_a_dead_consumer_go_to_another(stage: &Stage<'_>) -> anyhow::Result<()> {
     let driver = stage.driver;
     let (topic, group) = LANE.prepare(stage, CreateGroupRequest::default()).await?;
     let (another, victim) = (stage.another_driver("another")?, stage.name("victim"));
-    // Its listener does not come back.
+    // The victim's listener never returns.
     let stuck = json!({ "kind": "lite_push", "stuck": true });
     another.consumer(&victim, &group, &topic, stuck).await?;
     another.ask("subscribe", &victim, json!({ "lite_topic": "red" })).await?;
@@ -215,7 +227,7 @@ pub async fn lite_topics_of_a_dead_consumer_go_to_another(stage: &Stage<'_>) -> 
     }
     LANE.send(stage, &topic, &["red-1", "green-0"]).await?;
     let events = driver.until_events(&survivor, 1).await?;
-    ensure!(in_turn(&events) == ["green-0"], "while another one had red-0: {events:?}");
+    ensure!(in_turn(&events) == ["green-0"], "received while the victim held red-0: {events:?}");
     drop(another);
     let events = driver.until_events(&survivor, 3).await?;
     ensure!(in_turn(&events) == ["green-0", "red-0", "red-1"], "{:?}", in_turn(&events));

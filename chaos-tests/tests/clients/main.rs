@@ -1,7 +1,12 @@
-//! What applications do with official clients, of both protocols, in each version that matters.
+//! Compatibility tests that run the official gRPC and remoting clients, in every relevant version.
 //!
-//! All scenarios share a cluster of three brokers, on topics and groups of their own, and most clients use one process for all of them.
-//! `docs/clients.md` has a line for each.
+//! A scenario is an async function that runs once for each client that supports it, as the test
+//! `<client>_<scenario>`. It controls the client through a `Driver`, which is a child process that
+//! executes JSON commands and reports each received message as an event.
+//!
+//! Scenarios run concurrently on a shared cluster of three brokers, and each uses separate topics
+//! and groups. Most clients use one driver process for all scenarios. `docs/clients.md` must have a
+//! table row for each scenario, which a test checks.
 
 mod cross;
 mod deliver;
@@ -32,20 +37,22 @@ use tokio::runtime::Runtime;
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::timeout;
 
-/// Transaction checks begin within seconds. Consumer groups are created automatically, which classic clients expect.
+/// Broker flags that start transaction checks within seconds, and create consumer groups
+/// automatically, as remoting clients expect.
 const BROKER_OPTIONS: [&str; 3] = [
     "--transaction-timeout-ms=5000",
     "--transaction-check-interval-ms=1000",
     "--auto-create-groups=true",
 ];
 
-/// Most scenarios wait most of the time.
+/// The default number of concurrent scenarios. Most scenarios spend most of their time waiting.
 const SCENARIOS_AT_ONCE: usize = 8;
-/// One that takes longer hangs: the longest healthy one needs a minute, and waits for others.
+/// The time after which a scenario counts as hung. The longest one takes a minute, plus the time
+/// that it waits for others.
 const SCENARIO_LIMIT: Duration = Duration::from_secs(600);
 
-/// They measure how long clients wait when a member or a broker comes or goes. Only the shard `client-failover` runs them, each with
-/// the machine for itself.
+/// The scenarios that measure how long clients wait when a consumer or a broker joins or leaves.
+/// Only the shard `client-failover` runs them, one at a time.
 const MEASURED: [&str; 4] = [
     "queues_move_within_a_second",
     "message_groups_do_not_notice_that_the_leader_died",
@@ -53,7 +60,7 @@ const MEASURED: [&str; 4] = [
     "queues_of_a_dead_follower_rest_for_half_a_minute",
 ];
 
-/// What clients do not have, or are not tested for.
+/// The scenarios that are skipped for a client, with the reason that `docs/clients.md` shows.
 const LACKING: [(Client, &str, &[&str]); 20] = [
     (Client::Rust, "no push consumer", &["failed_messages_come_again_and_end_as_dead_letters"]),
     (Client::Rust, "no push consumer", &["the_last_attempt_lets_a_message_group_go_on"]),
@@ -103,18 +110,18 @@ const LITE: [&str; 9] = [
     "lite_topics_of_a_dead_consumer_go_to_another",
 ];
 
-/// What the scenarios share.
+/// The resources that all scenarios share.
 struct Bench {
     runtime: Runtime,
-    /// Held by those that measure.
+    /// The lock that a `MEASURED` scenario holds while it runs.
     machine: Mutex<()>,
     directory: PathBuf,
-    /// Started by the first that runs, ended after the last.
+    /// The shared cluster. The first scenario starts it, and it stops after the last one.
     cluster: OnceCell<Cluster>,
     drivers: HashMap<Client, OnceCell<Driver>>,
 }
 
-/// What one scenario has.
+/// The context of one scenario running with one client.
 struct Stage<'a> {
     cluster: &'a Cluster,
     driver: &'a Driver,
@@ -149,7 +156,7 @@ fn main() -> anyhow::Result<()> {
         drivers: all.iter().map(|client| (*client, OnceCell::new())).collect(),
     });
     let of_grpc = scenarios![grpc =>
-        // The longest first.
+        // Start the longest scenarios first.
         lite::who_subscribes_last_has_an_exclusive_lite_topic,
         lite::lite_topics_of_a_dead_consumer_go_to_another,
         deliver::what_is_not_acknowledged_comes_again_and_ends_as_dead_letter,
@@ -225,16 +232,18 @@ fn main() -> anyhow::Result<()> {
             trials.push(trial.with_ignored_flag(MEASURED.contains(&name)));
         }
     }
-    trials.push(Trial::test("the_page_on_clients_has_a_line_for_each_scenario", move || {
+    trials.push(Trial::test("clients_md_has_a_row_for_each_scenario", move || {
         Ok(ensure_documented(&documented)?)
     }));
     let conclusion = libtest_mimic::run(&arguments, trials);
-    // The threads of the scenarios are over, and with them the other owners.
+    // The scenario threads have finished, so this is the last reference, and dropping it stops the
+    // cluster.
     drop(Arc::into_inner(bench));
     conclusion.exit()
 }
 
-/// The table has a column for each client, and says who lacks a scenario, and why.
+/// Checks that `docs/clients.md` has a line ending with each of `ends`. Its table has a column for
+/// each client, and gives the reason for every skipped scenario.
 fn ensure_documented(ends: &[String]) -> anyhow::Result<()> {
     let page = include_str!("../../../docs/clients.md");
     for end in ends {
@@ -274,7 +283,7 @@ impl Bench {
             let driver = own.as_ref().unwrap_or(shared);
             let stage = Stage { cluster, driver, client, directory, scenario };
             let outcome = timeout(SCENARIO_LIMIT, act(&stage)).await;
-            let outcome = outcome.unwrap_or_else(|_| Err(anyhow::anyhow!("it does not end")));
+            let outcome = outcome.unwrap_or_else(|_| Err(anyhow::anyhow!("the scenario timed out")));
             shared.stop_all(&stage.name(""));
             let outcome = outcome.or_else(|error| driver.ensure_alive().and(Err(error)));
             outcome.map_err(|error| error.context(format!("logs: {}", directory.display())))
@@ -288,19 +297,19 @@ impl Bench {
     }
 }
 
-/// Starts a process of a client that was built.
+/// Starts a driver process for `client`, which must already be built.
 fn start_driver(client: Client, cluster: &Cluster, directory: &Path) -> anyhow::Result<Driver> {
     let endpoint = match client {
-        // It drops its connection to a broker that is not its endpoint as soon as a call is over: nobody can ask it
-        // about its transactions there.
+        // The Rust client closes its connection to any broker other than its endpoint after each
+        // request, so such a broker could not send it transaction checks.
         Client::Rust => cluster.client_addresses().swap_remove(0),
         _ => cluster.endpoint(),
     };
     Driver::start(client, &endpoint, directory)
 }
 
-/// Sends until one message is stored. A Java client loads its classes meanwhile, and on a busy machine that
-/// takes longer than it waits for an answer.
+/// Retries a send until one message is stored. On a busy machine, a Java client takes longer to
+/// load its classes than its request timeout allows.
 async fn warm_up(cluster: &Cluster, driver: &Driver) -> anyhow::Result<()> {
     let topic = format!("first-{}", driver.client.name());
     cluster.create(std::slice::from_ref(&topic), &[]).await?;
@@ -316,18 +325,18 @@ async fn warm_up(cluster: &Cluster, driver: &Driver) -> anyhow::Result<()> {
 }
 
 impl Stage<'_> {
-    /// A name that no other scenario has.
+    /// Returns a name that is unique to this scenario and client.
     fn name(&self, what: &str) -> String {
         format!("{}-{}-{what}", self.scenario, self.client.name())
     }
 
-    /// Makes a topic for ordinary messages with this many queues.
+    /// Creates a topic for normal messages with `queue_count` queues.
     async fn topic(&self, queue_count: u32) -> anyhow::Result<String> {
         self.make_topic("topic", wire::CreateTopicRequest { queue_count, ..Default::default() })
             .await
     }
 
-    /// Makes one for messages of these types.
+    /// Creates a topic that accepts the given message types.
     async fn topic_of(&self, what: &str, types: &[MessageType]) -> anyhow::Result<String> {
         let message_types = types.iter().copied().map(Into::into).collect();
         let topic = wire::CreateTopicRequest { message_types, ..Default::default() };
@@ -344,24 +353,26 @@ impl Stage<'_> {
         Ok(topic.name)
     }
 
-    /// Creates a group with settings. Groups without are created automatically.
+    /// Creates a consumer group with the given settings. Groups with default settings are created
+    /// automatically.
     async fn group(&self, what: &str, how: wire::CreateGroupRequest) -> anyhow::Result<String> {
         let group = wire::CreateGroupRequest { name: self.name(what), ..how };
         self.cluster.create_as(&[], std::slice::from_ref(&group)).await?;
         Ok(group.name)
     }
 
-    /// The kind of a consumer that only reads: classic clients have no simple one.
+    /// Returns the kind of consumer to use for plain reading: simple, or push for remoting clients,
+    /// which have no simple consumer.
     fn simple_or_push(&self) -> &'static str {
         if self.client.is_classic() { "push" } else { "simple" }
     }
 
-    /// Another process of the same client.
+    /// Starts another driver process for the same client.
     fn another_driver(&self, name: &str) -> anyhow::Result<Driver> {
         start_driver(self.client, self.cluster, &self.directory.join(self.name(name)))
     }
 
-    /// Starts a producer, and sends these messages one after the other.
+    /// Starts a producer, and sends `bodies` one at a time.
     async fn send_each(&self, topic: &str, bodies: &[impl AsRef<str>]) -> anyhow::Result<()> {
         let producer = self.name("producer");
         self.driver.producer(&producer, topic, json!({})).await?;
@@ -371,9 +382,9 @@ impl Stage<'_> {
         Ok(())
     }
 
-    /// Waits until a group has acknowledged everything: nothing comes again after that.
+    /// Waits until `group` has acknowledged every message, after which nothing is redelivered.
     async fn until_consumed(&self, group: &str) -> anyhow::Result<()> {
-        until("everything to be acknowledged", EVENT_LIMIT, async || {
+        until("all messages to be acknowledged", EVENT_LIMIT, async || {
             let left = self.cluster.unconsumed(group).await?;
             ensure!(left == 0, "{left} messages are left");
             Ok(())
@@ -381,13 +392,14 @@ impl Stage<'_> {
         .await
     }
 
-    /// Waits until one message of this topic is the only dead letter of a group, and reads it as applications do.
+    /// Waits until the message of `topic` with this `body` is the only dead letter of `group`, and
+    /// reads it as an application would.
     async fn until_dead(&self, group: &str, topic: &str, body: &str) -> anyhow::Result<()> {
         let (reader, letters) = (self.name("dead"), names::dead_letter_topic(group));
-        until("the topic of dead letters", EVENT_LIMIT, async || {
+        until("the dead-letter topic", EVENT_LIMIT, async || {
             for server in self.cluster.routes().await? {
                 let mut topics = server.iter().flat_map(|route| &route.topics);
-                ensure!(topics.any(|topic| topic.name == letters), "{letters} is not known");
+                ensure!(topics.any(|topic| topic.name == letters), "{letters} has no route");
             }
             Ok(())
         })
@@ -399,7 +411,7 @@ impl Stage<'_> {
         if self.client.is_classic() {
             return Ok(());
         }
-        // Clients do not show where it comes from.
+        // Clients do not expose the origin of a dead letter, so read it from the broker.
         let stored = self.cluster.messages(&letters).await?;
         let origins: Vec<_> = stored
             .into_iter()
@@ -413,14 +425,14 @@ impl Stage<'_> {
     }
 }
 
-/// Events of several clients of a driver, in the order in which they happened.
+/// Returns the events of several clients of one driver in chronological order.
 fn merged(driver: &Driver, clients: &[&str]) -> Vec<Value> {
     let mut events: Vec<Value> = clients.iter().flat_map(|id| driver.events(id)).collect();
     events.sort_by_key(|event| event["order"].as_u64());
     events
 }
 
-/// Asks a simple consumer until it has got `count` messages, and acknowledges none.
+/// Receives `count` messages with a simple consumer, without acknowledging them.
 async fn receive(
     driver: &Driver,
     consumer: &str,
@@ -435,6 +447,6 @@ async fn receive(
         anyhow::Ok(())
     };
     let came = timeout(EVENT_LIMIT, came).await;
-    came.with_context(|| format!("{count} messages did not come"))??;
+    came.with_context(|| format!("timed out waiting for {count} messages"))??;
     Ok(messages)
 }

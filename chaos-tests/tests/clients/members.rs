@@ -1,4 +1,4 @@
-//! Consumers that come and go.
+//! Rebalancing scenario: consumers join and leave a group.
 
 use std::time::Duration;
 
@@ -13,11 +13,12 @@ use crate::Stage;
 /// Clients that get no notification rebalance every 20 s. Queues that move within half of that
 /// show that the broker sent one.
 const MOVED_WITHIN_MS: u64 = 10_000;
-/// Time for both members to read only their own queues.
+/// The time for both members to settle on their assigned queues.
 const SETTLED: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Milliseconds from `since_ms` until a consumer gets a message that `counts`.
+/// Returns the milliseconds from `since_ms` until `consumer` receives a message that satisfies
+/// `counts`.
 async fn first_after(
     driver: &Driver,
     consumer: &str,
@@ -28,18 +29,19 @@ async fn first_after(
         let events = driver.events(consumer);
         let counted = events.iter().filter(|event| counts(event));
         let after_ms = counted.filter_map(|event| event["at_ms"].as_u64()?.checked_sub(since_ms));
-        after_ms.min().context("none has come")
+        after_ms.min().context("no message has arrived")
     })
     .await
 }
 
+/// Measures the rebalance time when a member joins, stops and is killed.
 pub async fn queues_move_within_a_second(stage: &Stage<'_>) -> anyhow::Result<()> {
     let (driver, topic, group) = (stage.driver, stage.topic(8).await?, stage.name("group"));
     let (producer, stays) = (stage.name("producer"), stage.name("stays"));
     driver.consumer(&stays, &group, &topic, json!({})).await?;
     driver.producer(&producer, &topic, json!({})).await?;
     let another = stage.another_driver("another")?;
-    // It loads its classes before.
+    // Warm up the second process, so that class loading is not measured.
     let warm = stage.name("warm");
     another.consumer(&warm, &format!("{warm}-group"), &topic, json!({})).await?;
     let sending = async {
@@ -50,7 +52,7 @@ pub async fn queues_move_within_a_second(stage: &Stage<'_>) -> anyhow::Result<()
         }
         Ok(())
     };
-    // Returns how long the new member waited, and the messages that it got.
+    // Returns how long the new member waited, and the messages that it received.
     let join = async |driver: &Driver, member: &str| {
         let since_ms = now_ms();
         driver.consumer(member, &group, &topic, json!({})).await?;
@@ -78,7 +80,7 @@ pub async fn queues_move_within_a_second(stage: &Stage<'_>) -> anyhow::Result<()
         moved = moving => moved?,
         ended = sending => return ended,
     };
-    println!("ms until queues moved when a member came, ended, and was killed: {moved_ms:?}");
+    println!("rebalance times in ms after a member joined, stopped and was killed: {moved_ms:?}");
     ensure!(moved_ms.iter().all(|it| *it < MOVED_WITHIN_MS), "{moved_ms:?} ms");
     for ms in moved_ms {
         report_measurement(&format!("rebalance_{}_ms", stage.client.name()), ms.into());

@@ -1,4 +1,5 @@
-//! Messages that have an order: those of one message group, of one lite topic, or for classic clients of one queue.
+//! Ordering scenarios. Messages are ordered within a message group, within a lite topic or, for
+//! remoting clients, within a queue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,13 +14,14 @@ use serde_json::{Value, json};
 
 use crate::{Stage, merged, receive};
 
-/// Names of message groups or lite topics. A body is `<name>-<number>`.
+/// The names of the message groups or lite topics. Each body has the form `<name>-<number>`.
 pub const COLOURS: [&str; 3] = ["red", "green", "blue"];
+/// The number of messages for each name.
 pub const EACH: usize = 8;
-/// Until what is not acknowledged comes again. All others come before.
+/// The time until an unacknowledged message is redelivered. All other messages arrive earlier.
 const INVISIBLE: Duration = Duration::from_secs(20);
 
-/// What has an order.
+/// The unit within which messages are ordered.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Lane {
     MessageGroup,
@@ -27,7 +29,8 @@ pub enum Lane {
 }
 
 impl Lane {
-    /// Makes a topic with a producer, and a group that keeps the order.
+    /// Creates a topic and a FIFO consumer group, and starts a producer. Returns the topic and
+    /// group names.
     pub async fn prepare(
         self,
         stage: &Stage<'_>,
@@ -43,7 +46,7 @@ impl Lane {
         Ok((topic, group))
     }
 
-    /// Sends such messages, one after the other.
+    /// Sends `bodies` one at a time, each to the message group or lite topic that its prefix names.
     pub async fn send(
         self,
         stage: &Stage<'_>,
@@ -51,7 +54,7 @@ impl Lane {
         bodies: &[impl AsRef<str>],
     ) -> anyhow::Result<()> {
         for body in bodies {
-            let (name, _) = body.as_ref().rsplit_once('-').context("no number")?;
+            let (name, _) = body.as_ref().rsplit_once('-').context("the body has no number suffix")?;
             let how = match self {
                 Self::MessageGroup => json!({ "message_group": name }),
                 Self::LiteTopic => json!({ "lite_topic": name }),
@@ -61,7 +64,7 @@ impl Lane {
         Ok(())
     }
 
-    /// Starts a consumer that gets what has these names.
+    /// Starts a consumer and, for lite topics, subscribes it to `names`. Returns the consumer's ID.
     async fn consumer(
         self,
         stage: &Stage<'_>,
@@ -84,7 +87,8 @@ impl Lane {
     }
 }
 
-/// Subscribes to a lite topic. Until the server's settings have come, a simple consumer for Python may have none.
+/// Subscribes to a lite topic, with retries: the Python simple consumer allows no subscriptions
+/// until it has received the broker's settings.
 pub async fn subscribe(stage: &Stage<'_>, consumer: &str, lite_topic: &str) -> anyhow::Result<()> {
     let what = json!({ "lite_topic": lite_topic });
     until("the subscription", EVENT_LIMIT, async || {
@@ -93,15 +97,15 @@ pub async fn subscribe(stage: &Stage<'_>, consumer: &str, lite_topic: &str) -> a
     .await
 }
 
-/// All messages of these names in turn.
+/// Returns the bodies of all messages for `names`, interleaved round-robin.
 pub fn each(names: &[&str]) -> Vec<String> {
     (0..EACH).flat_map(|number| names.iter().map(move |name| format!("{name}-{number}"))).collect()
 }
 
-/// Fails unless all messages of these names came, once and in order, and no others.
+/// Checks that exactly the messages for `names` arrived, each once and in order.
 pub fn ensure_order(events: &[Value], names: &[&str]) -> anyhow::Result<()> {
     let came = in_turn(events);
-    ensure!(came.len() == names.len() * EACH, "{} came: {came:?}", came.len());
+    ensure!(came.len() == names.len() * EACH, "received {} messages: {came:?}", came.len());
     for name in names {
         let own = came.iter().filter(|body| body.rsplit_once('-').is_some_and(|it| it.0 == *name));
         ensure!(own.copied().eq(each(&[*name])), "{name}: {came:?}");
@@ -132,13 +136,15 @@ pub async fn message_groups_keep_their_order(stage: &Stage<'_>) -> anyhow::Resul
     ensure_order(&driver.until_events(&other, COLOURS.len() * EACH).await?, &COLOURS)
 }
 
+/// Checks that a message group with an in-flight message does not block other message groups.
 pub async fn a_message_group_that_is_out_holds_up_no_other(
     stage: &Stage<'_>,
 ) -> anyhow::Result<()> {
     one_that_is_out_holds_up_no_other(stage, Lane::MessageGroup).await
 }
 
-/// The first red message is not acknowledged: the others continue, and red comes again, in order.
+/// Leaves the first red message unacknowledged, and checks that the other colours continue and red
+/// is then redelivered in order.
 pub async fn one_that_is_out_holds_up_no_other(
     stage: &Stage<'_>,
     lane: Lane,
@@ -156,16 +162,18 @@ pub async fn one_that_is_out_holds_up_no_other(
     ensure_order(&events, &COLOURS)?;
     let (others, red) = events.split_at(sent.len() - EACH);
     let is_red = |event: &Value| event["body"].as_str().is_some_and(|it| it.starts_with("red"));
-    ensure!(!others.iter().any(is_red), "while red-0 was out came {:?}", in_turn(others));
+    ensure!(!others.iter().any(is_red), "received {:?} while red-0 was in flight", in_turn(others));
     ensure!(red[0]["attempt"] == 2, "{}", red[0]);
     Ok(())
 }
 
+/// Checks that a message group resumes once its failing message has been dead-lettered.
 pub async fn the_last_attempt_lets_a_message_group_go_on(stage: &Stage<'_>) -> anyhow::Result<()> {
     the_last_attempt_lets_others_go_on(stage, Lane::MessageGroup).await
 }
 
-/// The first red message always fails: the others continue, and the later red ones come after its last attempt.
+/// Fails the first red message on every attempt, and checks that green continues and the later red
+/// messages arrive after the last attempt.
 pub async fn the_last_attempt_lets_others_go_on(
     stage: &Stage<'_>,
     lane: Lane,
@@ -175,14 +183,16 @@ pub async fn the_last_attempt_lets_others_go_on(
     let three = CreateGroupRequest { max_attempts: 3, backoff, ..Default::default() };
     let (topic, group) = lane.prepare(stage, three).await?;
     let failing = json!({ "failures": { "red-0": 99 } });
-    // The Go client continues with the next message of an answer when one fails: all red ones wait for its first receive.
+    // The Go client continues with the next message of a response when one fails. To test that
+    // case, all red messages are sent before its first receive.
     let red_waits = stage.client == Client::Go && lane == Lane::MessageGroup;
     if red_waits {
         lane.send(stage, &topic, &["red-0", "red-1", "red-2"]).await?;
     }
     let consumer = lane.consumer(stage, &topic, &group, &["red", "green"], failing).await?;
     if !red_waits {
-        // Alone: some clients block all messages that arrived with it.
+        // Send the failing message alone, because some clients block all messages that arrived with
+        // it.
         lane.send(stage, &topic, &["red-0"]).await?;
     }
     driver.until_events(&consumer, 1).await?;
@@ -190,7 +200,8 @@ pub async fn the_last_attempt_lets_others_go_on(
     if !red_waits {
         lane.send(stage, &topic, &["red-1", "red-2"]).await?;
     }
-    // The client for Node.js does not know such delays, and gives up after the first attempt.
+    // The Node.js client does not support a customized backoff, and dead-letters after the first
+    // attempt.
     let attempts = if stage.client == Client::Node { 1 } else { 3 };
     let events = driver.until_events(&consumer, attempts + 3).await?;
     let came = in_turn(&events);
@@ -198,7 +209,7 @@ pub async fn the_last_attempt_lets_others_go_on(
     ensure!(red == [&vec!["red-0"; attempts][..], &["red-1", "red-2"]].concat(), "{came:?}");
     let place = |wanted: &str| came.iter().position(|body| *body == wanted);
     ensure!(attempts == 1 || place("green-0") < place("red-1"), "{came:?}");
-    // The client for Python does not count them.
+    // The Python client does not count attempts.
     if stage.client != Client::Python {
         let failed = events.iter().filter(|event| event["body"] == "red-0");
         let numbers: Vec<_> = failed.map(|event| event["attempt"].as_u64()).collect();
@@ -213,7 +224,7 @@ pub async fn ordered_messages_stay_in_order(stage: &Stage<'_>) -> anyhow::Result
     let producer = stage.name("producer");
     let consumers = [stage.name("one"), stage.name("other")];
     for consumer in &consumers {
-        // One message in ten fails once and blocks those behind it.
+        // One message in ten fails once and blocks the later messages of its queue.
         let failures: serde_json::Map<String, Value> =
             (0..COUNT).step_by(10).map(|it| (format!("{it:03}"), json!(1))).collect();
         let orderly = json!({ "kind": "orderly", "failures": failures });
@@ -224,19 +235,20 @@ pub async fn ordered_messages_stay_in_order(stage: &Stage<'_>) -> anyhow::Result
         let how = json!({ "how": "select", "key": format!("key{}", number % 9) });
         driver.send(&producer, &topic, &[&format!("{number:03}")], how).await?;
     }
-    // Those that failed are told twice, perhaps by both when a queue moves in between.
+    // Failed messages are reported twice, possibly by both consumers if their queue moves in
+    // between.
     let events = until("all messages", EVENT_LIMIT, async || {
         let all = merged(driver, &[&consumers[0], &consumers[1]]);
         let seen: BTreeSet<_> = bodies(&all).into_iter().map(str::to_owned).collect();
-        ensure!(seen.len() == COUNT, "{} of {COUNT}", seen.len());
+        ensure!(seen.len() == COUNT, "received {} of {COUNT} messages", seen.len());
         Ok(all)
     })
     .await?;
     ensure_order_of_queues(&events)
 }
 
-/// No queue goes back or passes over anything, whoever reads it: two who read one at the same time would repeat each
-/// other.
+/// Checks that no queue rewinds or skips an offset, across all consumers. Two consumers that read
+/// one queue concurrently would repeat each other's offsets.
 pub fn ensure_order_of_queues(events: &[Value]) -> anyhow::Result<()> {
     let mut by_queue: BTreeMap<&str, Vec<&Value>> = BTreeMap::new();
     for event in events {
@@ -246,7 +258,7 @@ pub fn ensure_order_of_queues(events: &[Value]) -> anyhow::Result<()> {
         let mut last = -1;
         for event in events {
             let offset = event["offset"].as_i64().context("no offset")?;
-            ensure!(offset == last || offset == last + 1, "{queue}: {offset} after {last}");
+            ensure!(offset == last || offset == last + 1, "{queue}: offset {offset} follows {last}");
             last = offset;
         }
     }
@@ -263,7 +275,7 @@ pub async fn ordered_messages_that_always_fail_end_as_dead_letters(
     stage.send_each(&topic, &["bad", "good"]).await?;
     stage.until_dead(&group, &topic, "bad").await?;
     let mut expected = vec!["bad", "bad", "good"];
-    // The client for Go tries once more than it is told.
+    // The Go remoting client makes one more attempt than configured.
     if stage.client == Client::ClassicGo {
         expected.insert(0, "bad");
     }

@@ -1,4 +1,5 @@
-//! Classic consumers that know about queues.
+//! Scenarios for the consumer modes of remoting clients: broadcast, pull, queue assignment, pop and
+//! start positions.
 
 use anyhow::ensure;
 use raftmq_chaos_tests::cluster::now_ms;
@@ -8,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::Stage;
 
-/// The time in the log of the brokers is nearer than this to that of the test.
+/// The maximum skew between the timestamps in the brokers' log and the test's clock.
 const CLOCKS_WITHIN_MS: u64 = 500;
 
 pub async fn broadcasting_reaches_every_member(stage: &Stage<'_>) -> anyhow::Result<()> {
@@ -26,6 +27,7 @@ pub async fn broadcasting_reaches_every_member(stage: &Stage<'_>) -> anyhow::Res
     Ok(())
 }
 
+/// Checks that a lite pull consumer polls messages and commits its offsets.
 pub async fn a_consumer_can_ask_for_messages(stage: &Stage<'_>) -> anyhow::Result<()> {
     let (driver, topic, group) = (stage.driver, stage.topic(3).await?, stage.name("group"));
     let (producer, consumers) = (stage.name("producer"), [stage.name("one"), stage.name("other")]);
@@ -37,12 +39,13 @@ pub async fn a_consumer_can_ask_for_messages(stage: &Stage<'_>) -> anyhow::Resul
             driver.ask("poll", consumer, json!({ "wait_ms": 1_000 })).await?;
         }
         let events = driver.events(consumer);
-        ensure!(bodies(&events) == [body], "what was committed came again: {events:?}");
+        ensure!(bodies(&events) == [body], "a committed message was redelivered: {events:?}");
         driver.ask("stop", consumer, json!({})).await?;
     }
     Ok(())
 }
 
+/// Checks that consumers can read manually assigned queues, and seek back in them.
 pub async fn consumers_read_the_queues_that_they_choose(stage: &Stage<'_>) -> anyhow::Result<()> {
     let (driver, topic) = (stage.driver, stage.topic(4).await?);
     let sent = ["a", "b", "c", "d", "e"];
@@ -63,7 +66,7 @@ pub async fn consumers_read_the_queues_that_they_choose(stage: &Stage<'_>) -> an
     Ok(())
 }
 
-/// Asks until these messages have come.
+/// Polls until the consumer has received exactly the `expected` bodies.
 async fn read(stage: &Stage<'_>, consumer: &str, expected: &[&str]) -> anyhow::Result<()> {
     until("all messages", EVENT_LIMIT, async || {
         stage.driver.ask("poll", consumer, json!({ "wait_ms": 500 })).await?;
@@ -74,7 +77,7 @@ async fn read(stage: &Stage<'_>, consumer: &str, expected: &[&str]) -> anyhow::R
     .await
 }
 
-/// What RocketMQ calls POP.
+/// Checks that pop consumers (POP mode in RocketMQ) share a single queue.
 pub async fn members_share_one_queue(stage: &Stage<'_>) -> anyhow::Result<()> {
     const COUNT: usize = 60;
     let (driver, topic, group) = (stage.driver, stage.topic(1).await?, stage.name("group"));
@@ -85,33 +88,36 @@ pub async fn members_share_one_queue(stage: &Stage<'_>) -> anyhow::Result<()> {
     }
     let sent: Vec<String> = (0..COUNT).map(|number| format!("{number:02}")).collect();
     stage.send_each(&topic, &sent).await?;
-    // One failed, perhaps at both.
+    // One message fails, possibly once at each consumer.
     let again = |events: &[Value]| events.iter().filter(|it| it["attempt"] != 1).count();
     let events = until("all messages", EVENT_LIMIT, async || {
         let all: Vec<_> = consumers.iter().flat_map(|it| driver.events(it)).collect();
         let done = all.len() - again(&all) == COUNT && again(&all) > 0;
-        ensure!(done, "{} of {COUNT}: {:?}", all.len(), bodies(&all));
+        ensure!(done, "received {} of {COUNT} messages: {:?}", all.len(), bodies(&all));
         let left = stage.cluster.unconsumed(&group).await?;
-        ensure!(left == 0, "{left} are not acknowledged");
+        ensure!(left == 0, "{left} messages are not acknowledged");
         Ok(all)
     })
     .await?;
     let retried = events.iter().filter(|event| event["attempt"] != 1);
     ensure!(retried.clone().all(|event| event["body"] == "07"), "{events:?}");
-    // A client first asks a second after its start: the other one may have taken all of these by then.
-    until("a message for each", EVENT_LIMIT, async || {
+    // A client first polls one second after it starts, so the other one may have received all
+    // earlier messages.
+    until("a message for each consumer", EVENT_LIMIT, async || {
         driver.send(&stage.name("producer"), &topic, &["more"], json!({})).await?;
-        ensure!(consumers.iter().all(|it| !driver.events(it).is_empty()), "one got everything");
+        ensure!(consumers.iter().all(|it| !driver.events(it).is_empty()), "one consumer received everything");
         Ok(())
     })
     .await
 }
 
+/// Checks that a new group starts at the first offset, the last offset or a timestamp, as its
+/// consumer requests.
 pub async fn a_new_group_begins_where_it_says(stage: &Stage<'_>) -> anyhow::Result<()> {
     let (driver, topic) = (stage.driver, stage.topic(3).await?);
     let (producer, first, last) = (stage.name("producer"), stage.name("first"), stage.name("last"));
     let timed = stage.name("timed");
-    // A topic that is younger than a group is read whole.
+    // Create the groups after the topic, because a group reads a newer topic from the start.
     let groups = [&first, &last, &timed].map(|consumer| format!("{consumer}-group"));
     stage.cluster.create(&[], &groups).await?;
     driver.producer(&producer, &topic, json!({})).await?;
@@ -121,11 +127,11 @@ pub async fn a_new_group_begins_where_it_says(stage: &Stage<'_>) -> anyhow::Resu
         driver.consumer(consumer, &format!("{consumer}-group"), &topic, start).await?;
     }
     driver.until_events(&first, 1).await?;
-    // Until it has looked up where its queues end, the other one passes over what is sent.
-    let events = until("a young message", EVENT_LIMIT, async || {
+    // The `LAST` consumer skips everything that is sent before it has queried the end offsets.
+    let events = until("a new message", EVENT_LIMIT, async || {
         driver.send(&producer, &topic, &["young"], json!({})).await?;
         let events = driver.events(&last);
-        ensure!(!events.is_empty(), "nothing came");
+        ensure!(!events.is_empty(), "no message has arrived");
         Ok(events)
     })
     .await?;
@@ -133,14 +139,15 @@ pub async fn a_new_group_begins_where_it_says(stage: &Stage<'_>) -> anyhow::Resu
     let events = driver.until_events(&first, 2).await?;
     ensure!(in_turn(&events)[..2] == ["old", "young"], "{events:?}");
 
-    // Clients name a time in whole seconds.
+    // Clients specify the start time in whole seconds.
     let from_ms = (now_ms() + CLOCKS_WITHIN_MS).next_multiple_of(1_000);
-    until("that second", EVENT_LIMIT, async || {
-        ensure!(now_ms() >= from_ms + CLOCKS_WITHIN_MS, "it has not come");
+    until("the start time", EVENT_LIMIT, async || {
+        ensure!(now_ms() >= from_ms + CLOCKS_WITHIN_MS, "the start time has not passed");
         Ok(())
     })
     .await?;
-    // Before the consumer starts: one that began at the end would not get it.
+    // Send before the consumer starts, so that a consumer that starts at the end would miss the
+    // message.
     driver.send(&producer, &topic, &["youngest"], json!({})).await?;
     let start = json!({ "from_ms": from_ms });
     driver.consumer(&timed, &format!("{timed}-group"), &topic, start).await?;

@@ -1,4 +1,4 @@
-//! What clients and servers refuse, and how they say it.
+//! Scenarios for invalid requests, and for the errors that clients and brokers report.
 
 use anyhow::{bail, ensure};
 use raftmq_chaos_tests::driver::{Client, bodies, is_code};
@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 
 use crate::Stage;
 
-/// Bytes of a body that a server takes.
+/// The maximum body size that a broker accepts, in bytes.
 const BODY_MAX: usize = 4 << 20;
-/// Types of topics, and how a message of that type is sent.
+/// The message types, with the names that `of_type` accepts.
 const TYPES: [(&str, MessageType); 4] = [
     ("normal", MessageType::Normal),
     ("fifo", MessageType::Fifo),
@@ -17,33 +17,37 @@ const TYPES: [(&str, MessageType); 4] = [
     ("transaction", MessageType::Transaction),
 ];
 
-/// Fails unless a server refused it with this code, or the client (locally) with one of these words. Classic clients have
-/// other codes, which count as words.
+/// Checks that `outcome` is a rejection: by the broker with `code`, or by the client with an error
+/// that contains one of `words`. Remoting clients have different codes, which are matched through
+/// `words`.
 pub fn ensure_refused<T>(
     outcome: anyhow::Result<T>,
     code: Code,
     words: &[&str],
 ) -> anyhow::Result<()> {
-    let Err(error) = outcome else { bail!("not refused with {}", code.as_str_name()) };
+    let Err(error) = outcome else { bail!("expected {}, but the request succeeded", code.as_str_name()) };
     let text = error.root_cause().to_string();
     let is_expected = is_code(&error, code) || words.iter().any(|word| text.contains(word));
-    ensure!(is_expected, "not refused with {} but: {error:#}", code.as_str_name());
+    ensure!(is_expected, "expected {}, but got: {error:#}", code.as_str_name());
     Ok(())
 }
 
+/// Checks that an oversized body, a malformed filter and an unknown topic are rejected.
 pub async fn what_cannot_work_is_refused(stage: &Stage<'_>) -> anyhow::Result<()> {
     let (driver, topic) = (stage.driver, stage.topic(8).await?);
     let (producer, consumer) = (stage.name("producer"), stage.name("consumer"));
     driver.producer(&producer, &topic, json!({})).await?;
     let body = "x".repeat(BODY_MAX + 1);
     let (large, how) = match stage.client {
-        // It has no limit of its own, and compresses every large body that is not in a batch.
+        // The Go remoting client has no size limit, and compresses every large body that is not in
+        // a batch.
         Client::ClassicGo => (vec![body.as_str(), "a"], json!({ "how": "batch" })),
         _ => (vec![body.as_str()], json!({})),
     };
     let sent = driver.send(&producer, &topic, &large, how).await;
     ensure_refused(sent, Code::MessageBodyTooLarge, &["exceeds the threshold", "CODE: 13"])?;
-    // The classic client for Go does not ask whether a filter can be used, and only logs that its pulls are refused.
+    // The Go remoting client does not validate filters with the broker, and only logs that its
+    // pulls are rejected.
     if stage.client != Client::ClassicGo {
         let malformed = json!({ "kind": stage.simple_or_push(), "condition": "a > 5 AND" });
         let asked = async {
@@ -54,18 +58,19 @@ pub async fn what_cannot_work_is_refused(stage: &Stage<'_>) -> anyhow::Result<()
     }
     let sent = driver.send(&producer, &stage.name("unknown"), &["a"], json!({})).await;
     match stage.client {
-        // It hides the server's answer.
-        Client::Python => ensure!(sent.is_err(), "sent to a topic that is not there"),
+        // The Python client hides the broker's response code.
+        Client::Python => ensure!(sent.is_err(), "a send to an unknown topic succeeded"),
         _ => ensure_refused(sent, Code::TopicNotFound, &["No route info", "route info not found"])?,
     }
-    // These tell the server of each topic that they were asked to send to.
+    // Skip Java and Go, which report every topic that they tried to send to, including the unknown
+    // one, to the broker.
     if !matches!(stage.client, Client::Java | Client::Go) {
         driver.send(&producer, &topic, &["the producer goes on"], json!({})).await?;
     }
     Ok(())
 }
 
-/// How a message of this type is sent.
+/// Returns the send options for the message type called `name`.
 fn of_type(name: &str) -> Value {
     let soon_ms = (raftmq_chaos_tests::cluster::now_ms() / 1_000 + 2) * 1_000;
     match name {
@@ -76,6 +81,7 @@ fn of_type(name: &str) -> Value {
     }
 }
 
+/// Checks that a topic accepts the message types that it was created with, and rejects all others.
 pub async fn topics_take_messages_of_their_types(stage: &Stage<'_>) -> anyhow::Result<()> {
     let driver = stage.driver;
     for (name, own) in TYPES {
@@ -83,7 +89,7 @@ pub async fn topics_take_messages_of_their_types(stage: &Stage<'_>) -> anyhow::R
         driver.producer(&producer, &topic, json!({ "transactions": true })).await?;
         driver.send(&producer, &topic, &[name], of_type(name)).await?;
         for (other, _) in TYPES.into_iter().filter(|(other, _)| *other != name) {
-            // Most clients know the types of the topic.
+            // Most clients know the topic's message types, and reject the send locally.
             let sent = driver.send(&producer, &topic, &[other], of_type(other)).await;
             ensure_refused(sent, Code::MessagePropertyConflictWithType, &["not match with"])?;
         }

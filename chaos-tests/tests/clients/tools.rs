@@ -1,4 +1,4 @@
-//! What operators do with `mqadmin`.
+//! Scenario for RocketMQ's admin tool `mqadmin`.
 
 use anyhow::{Context, ensure};
 use raftmq_chaos_tests::driver::{Client, EVENT_LIMIT, bodies};
@@ -8,14 +8,14 @@ use serde_json::json;
 use crate::Stage;
 
 impl Stage<'_> {
-    /// Runs a command of `mqadmin`; returns what it prints.
+    /// Runs an `mqadmin` command, and returns its output.
     async fn mqadmin(&self, args: &[&str]) -> anyhow::Result<String> {
         let answer = self.driver.ask("mqadmin", "mqadmin", json!({ "args": args })).await?;
-        answer["printed"].as_str().map(str::to_owned).context("it printed nothing")
+        answer["printed"].as_str().map(str::to_owned).context("mqadmin printed nothing")
     }
 }
 
-/// The sum of a column over the lines of queues.
+/// Sums a zero-based column over the queue rows of an `mqadmin` table.
 fn sum(printed: &str, column: usize) -> u64 {
     let queues = printed.lines().filter(|line| line.contains("broker-a."));
     let numbers =
@@ -23,6 +23,7 @@ fn sum(printed: &str, column: usize) -> u64 {
     numbers.sum()
 }
 
+/// Creates, inspects, updates and deletes a topic and a group with `mqadmin`.
 pub async fn mqadmin_shows_and_changes(stage: &Stage<'_>) -> anyhow::Result<()> {
     const SENT: usize = 9;
     let (driver, topic, group) = (stage.driver, stage.name("topic"), stage.name("group"));
@@ -30,7 +31,7 @@ pub async fn mqadmin_shows_and_changes(stage: &Stage<'_>) -> anyhow::Result<()> 
     let cluster = stage.mqadmin(&["clusterList"]).await?;
     let names = ["broker-a.0", "broker-a.1", "broker-a.2"];
     ensure!(names.iter().all(|name| cluster.contains(name)), "{cluster}");
-    // The second time they change the topic and the group.
+    // The first round creates the topic and the group, and the second updates them.
     for (queues, retries) in [("1", "3"), ("2", "5")] {
         let each = ["-r", queues, "-w", queues];
         let topic = [&["updateTopic", "-c", "DefaultCluster", "-t", &topic], &each[..]].concat();
@@ -78,8 +79,8 @@ pub async fn mqadmin_shows_and_changes(stage: &Stage<'_>) -> anyhow::Result<()> 
     let consumed = stage.mqadmin(&one).await?;
     ensure!(consumed.contains("CR_SUCCESS"), "{consumed}");
     driver.until_events(&consumer, SENT + 1).await?;
-    // A producer that did not know the brokers when it started says who it is 30 s later.
-    until("the producer is connected", EVENT_LIMIT, async || {
+    // A producer that had no route at startup sends its first heartbeat 30 s later.
+    until("the producer to connect", EVENT_LIMIT, async || {
         let producers = format!("{producer}-producers");
         let show = ["producerConnection", "-g", &producers, "-t", &topic];
         let connected = stage.mqadmin(&show).await?;
@@ -87,8 +88,8 @@ pub async fn mqadmin_shows_and_changes(stage: &Stage<'_>) -> anyhow::Result<()> 
         Ok(())
     })
     .await?;
-    // Consumers say how far they are every 5 s.
-    until("nothing is left to consume", EVENT_LIMIT, async || {
+    // Consumers commit their offsets every 5 s.
+    until("the consumer lag to reach zero", EVENT_LIMIT, async || {
         let progress = stage.mqadmin(&["consumerProgress", "-g", &group]).await?;
         ensure!(
             sum(&progress, 4) == SENT as u64 && progress.contains("Diff Total: 0"),
@@ -122,7 +123,7 @@ pub async fn mqadmin_shows_and_changes(stage: &Stage<'_>) -> anyhow::Result<()> 
     mqadmin_moves_offsets(stage, &topic, &group).await?;
 
     stage.mqadmin(&["deleteTopic", "-c", "DefaultCluster", "-t", &topic]).await?;
-    until("the topic is gone", EVENT_LIMIT, async || {
+    until("the topic to be deleted", EVENT_LIMIT, async || {
         let topics = stage.mqadmin(&["topicList"]).await?;
         ensure!(!topics.lines().any(|line| line.trim() == topic), "{topics}");
         Ok(())
@@ -130,13 +131,14 @@ pub async fn mqadmin_shows_and_changes(stage: &Stage<'_>) -> anyhow::Result<()> 
     .await?;
 
     let line = format!("group {group}");
-    ensure!(stage.cluster.inventory().await?.contains(&line), "the group went with the topic");
+    ensure!(stage.cluster.inventory().await?.contains(&line), "the group was deleted with the topic");
     let deleted = stage.mqadmin(&["deleteSubGroup", "-c", "DefaultCluster", "-g", &group]).await?;
-    ensure!(!stage.cluster.inventory().await?.contains(&line), "the group is left: {deleted}");
+    ensure!(!stage.cluster.inventory().await?.contains(&line), "the group was not deleted: {deleted}");
     Ok(())
 }
 
-/// The topic has two queues at each broker, and the group five retries.
+/// Checks that `mqadmin` shows two queues per broker name for the topic, and five retries for the
+/// group.
 async fn mqadmin_shows_settings(stage: &Stage<'_>, topic: &str, group: &str) -> anyhow::Result<()> {
     let route = stage.mqadmin(&["topicRoute", "-t", topic]).await?;
     ensure!(route.matches(r#""writeQueueNums":2"#).count() == 3, "{route}");

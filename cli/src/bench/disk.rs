@@ -1,7 +1,7 @@
-//! `raftmq bench disk`: what a group commit can hope for.
+//! `raftmq bench disk`: the lower bound that a disk sets on the latency of a group commit.
 //!
-//! A broker appends to a file and calls fdatasync; nothing it does is faster than that. The file
-//! grows, as a log does, so that the file system's own bookkeeping is part of the number.
+//! A broker appends to a file and calls `fdatasync`, so it cannot be faster than this benchmark.
+//! The file grows like a log, so the result includes the file system's metadata updates.
 
 use std::fs::File;
 use std::io;
@@ -25,17 +25,17 @@ use crate::output::OutputArgs;
 
 const APPEND_BYTES: u32 = 4 << 10;
 const BLOCK_BYTES: u32 = 1 << 20;
-/// Enough to leave the write cache of a small disk.
+/// Enough blocks to exceed the write cache of a small disk.
 const SEQUENTIAL_BLOCKS: u32 = 512;
 const FILE: &str = "raftmq-bench-disk.tmp";
 
 #[derive(Args)]
 pub struct DiskArgs {
-    /// Directory on the disk in question; up to 1 GiB is written there and removed
+    /// Directory on the disk to measure; up to 1 GiB is written there and then removed
     #[arg(long, default_value = ".")]
     dir: PathBuf,
 
-    /// How long to append and sync
+    /// Duration of the append and fdatasync measurement, in seconds
     #[arg(long, default_value_t = 5.0)]
     seconds: f64,
 }
@@ -44,13 +44,13 @@ pub struct DiskArgs {
 struct Report {
     bench: &'static str,
     append_bytes: u32,
-    /// Appends made durable one by one.
+    /// The number of appends, each followed by an `fdatasync`.
     syncs: u64,
     syncs_per_s: f64,
-    /// Of one append with fdatasync.
+    /// The latency of one append and its `fdatasync`.
     #[serde(flatten)]
     latency: Percentiles,
-    /// Appends of 1 MiB, one fdatasync at the end.
+    /// The throughput of 1 MiB appends with a single `fdatasync` at the end.
     sequential_mb_per_s: f64,
 }
 
@@ -71,10 +71,10 @@ pub async fn run(args: DiskArgs, output: OutputArgs) -> Result<(), Failure> {
 fn measure(dir: &Path, duration: Duration) -> Result<Report, Failure> {
     let path = dir.join(FILE);
     let unusable =
-        |error: io::Error| Failure::failed(format!("could not use {}: {error}", path.display()));
+        |error: io::Error| Failure::failed(format!("I/O error on {}: {error}", path.display()));
     let appends = appends(&path, duration);
     let sequential = appends.and_then(|appends| Ok((appends, sequential(&path)?)));
-    // Removed whether or not the disk held out.
+    // Remove the file even if the measurement failed.
     let removed = std::fs::remove_file(&path);
     let ((latencies, elapsed), sequential_mb_per_s) = sequential.map_err(unusable)?;
     removed.map_err(unusable)?;
@@ -102,7 +102,7 @@ fn appends(path: &Path, duration: Duration) -> io::Result<(Histogram<u64>, Durat
     Ok((latencies, started.elapsed()))
 }
 
-/// Megabytes (10^6 bytes) per second.
+/// Returns the sequential write throughput in megabytes (10^6 bytes) per second.
 fn sequential(path: &Path) -> io::Result<f64> {
     let mut file = File::create(path)?;
     let block = random_body(BLOCK_BYTES);

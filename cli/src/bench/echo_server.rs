@@ -1,8 +1,8 @@
-//! `raftmq bench echo-server`: the network stack of a broker with nothing behind it.
+//! `raftmq bench echo-server`: the gRPC stack of a broker without any storage.
 //!
-//! It routes every topic to itself, takes settings and heartbeats, and answers each message that
-//! is sent with OK and the next offset. Nothing is stored: what a load generator measures against
-//! it is the ceiling for a broker on the same machine.
+//! The server routes every topic to itself, accepts settings and heartbeats, and acknowledges each
+//! message with OK and the next offset. The throughput measured against it is an upper bound for a
+//! broker on the same machine.
 
 use std::pin::Pin;
 use std::sync::atomic::AtomicI64;
@@ -30,13 +30,14 @@ use crate::output;
 use crate::stop;
 
 const QUEUE_COUNT: u32 = 8;
-/// What official servers allow for the body of a message, and for a request of 32 such messages.
+/// The maximum message body size of official RocketMQ servers.
 const BODY_BYTES_MAX: i32 = 4 << 20;
+/// The maximum request size of official RocketMQ servers, which fits 32 bodies of maximum size.
 const REQUEST_BYTES_MAX: usize = 130 << 20;
 
 #[derive(Args)]
 pub struct EchoArgs {
-    /// Where to listen; clients are told to come back to the same address
+    /// Listen address, which is also advertised to clients in routes
     #[arg(long, default_value = "127.0.0.1:9081", value_name = "HOST:PORT")]
     listen: String,
 }
@@ -44,7 +45,7 @@ pub struct EchoArgs {
 pub async fn run(args: EchoArgs) -> Result<(), Failure> {
     let stop = stop::requested()?;
     let listener = Listener::bind(&args.listen, None).await.map_err(|error| {
-        Failure::failed(format!("could not listen on {}: {error}", args.listen))
+        Failure::failed(format!("failed to listen on {}: {error}", args.listen))
     })?;
     let address = listener.local_addr()?.to_string();
     output::print(&format!(
@@ -93,7 +94,7 @@ fn ok() -> Option<Status> {
     Some(Status { code: Code::Ok.into(), message: "OK".to_owned() })
 }
 
-/// The client's settings with the server's part filled in.
+/// Returns the client's settings with the server-side fields filled in.
 fn grant(mut settings: Settings) -> Settings {
     settings.backoff_policy = Some(RetryPolicy { max_attempts: 3, strategy: None });
     if let Some(PubSub::Publishing(publishing)) = &mut settings.pub_sub {

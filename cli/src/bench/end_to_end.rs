@@ -1,12 +1,13 @@
-//! `raftmq bench end-to-end`: from the (intended) send to the receipt, by one clock.
+//! `raftmq bench end-to-end`: the latency from the intended send time to delivery. Producers and
+//! consumers run in one process, so they share a clock.
 //!
-//! A body begins with this table, big endian; what follows is filler.
+//! Each body starts with the following big-endian header. The rest is filler.
 //!
 //! | bytes | content |
 //! |---|---|
-//! | 8 | number of the run, drawn at random: earlier runs may have left messages behind |
-//! | 8 | number of the message within the run |
-//! | 8 | intended send, nanoseconds after the start of the run |
+//! | 8 | random run id, because earlier runs may have left messages in the topic |
+//! | 8 | sequence number of the message within the run |
+//! | 8 | intended send time, in nanoseconds since the start of the run |
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -42,7 +43,7 @@ use crate::exit::Failure;
 use crate::output::OutputArgs;
 
 const HEADER_BYTES: usize = 24;
-/// How long to wait for messages that were acknowledged and have not arrived.
+/// The maximum time to wait after the last send for acknowledged messages to be delivered.
 const GRACE: Duration = Duration::from_secs(10);
 
 #[derive(Args)]
@@ -50,11 +51,11 @@ pub struct EndToEndArgs {
     #[command(flatten)]
     load: LoadArgs,
 
-    /// The consumer group
+    /// Consumer group to receive with
     #[arg(long, default_value = "bench")]
     group: String,
 
-    /// Concurrent receives
+    /// Number of concurrent receive requests
     #[arg(long, default_value_t = 16, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(1..=10_000))]
     receivers: u32,
@@ -70,20 +71,20 @@ struct Report<'a> {
     connections: u32,
     receivers: u32,
     messages_per_request: u32,
-    /// Messages offered per second; 0: closed loop.
+    /// The target rate in messages per second, or 0 for a closed loop.
     rate: f64,
     #[serde(flatten)]
     throughput: Throughput,
-    /// From the intended send to the receipt.
+    /// The latency from the intended send time to delivery.
     #[serde(flatten)]
     latency: Percentiles,
-    /// From the intended send to the acknowledgement of the send.
+    /// The latency from the intended send time to the broker's acknowledgement.
     send_latency: Percentiles,
-    /// Messages of this run, the warm-up included.
+    /// The number of distinct messages received from this run, including the warm-up.
     received: u64,
-    /// Received more than once.
+    /// The number of redeliveries of messages that were already received.
     duplicates: u64,
-    /// Acknowledged to the sender and not received within ten seconds after the end.
+    /// The number of acknowledged sends that were not delivered within `GRACE` after the run.
     missing: u64,
 }
 
@@ -94,7 +95,7 @@ pub async fn run(
 ) -> Result<(), Failure> {
     let load = &args.load;
     if (load.body_bytes as usize) < HEADER_BYTES {
-        return Err(Failure::usage(format!("--body-bytes must be {HEADER_BYTES} or more")));
+        return Err(Failure::usage(format!("--body-bytes must be at least {HEADER_BYTES}")));
     }
     let plan = load.plan()?;
     let producers = Arc::new(load.producers(endpoint).await?);
@@ -130,7 +131,7 @@ pub async fn run(
     let missing = run.wait_for_the_rest().await;
     run.stopped.store(true, Ordering::Relaxed);
     for receiver in receivers {
-        // Each may be in the middle of a long poll for nothing.
+        // Abort, because the receiver may be blocked in a long poll.
         receiver.abort();
         let _aborted = receiver.await;
     }
@@ -158,7 +159,7 @@ pub async fn run(
     output.print(&report, |report| {
         format!(
             "{}  end to end: {}\n  send: {}\n  \
-             {} received with the warm-up, {} of them again, {} missing",
+             {} received (including warm-up), {} duplicates, {} missing",
             report.throughput.text(),
             report.latency.text(),
             report.send_latency.text(),
@@ -169,7 +170,7 @@ pub async fn run(
     })
 }
 
-/// One run, as senders and receivers share it.
+/// The state of one run, shared by its senders and receivers.
 struct Run {
     number: u64,
     started: Instant,
@@ -185,7 +186,7 @@ struct Arrivals {
     latencies: Histogram<u64>,
     seen: HashSet<u64>,
     duplicates: u64,
-    /// Acknowledged to the sender and not seen yet.
+    /// The sequence numbers of acknowledged sends that have not been delivered yet.
     awaited: HashSet<u64>,
 }
 
@@ -207,7 +208,8 @@ impl Run {
         }
     }
 
-    /// A message that says when it was to be sent, and its number.
+    /// Returns the next sequence number and a message whose body contains it and the intended send
+    /// time.
     fn message(&self, intended: Instant) -> (u64, OutgoingMessage) {
         let number = self.next_message.fetch_add(1, Ordering::Relaxed);
         let sent_ns = intended.saturating_duration_since(self.started).as_nanos() as u64;
@@ -231,7 +233,7 @@ impl Run {
     async fn receive(&self, consumer: &Consumer) {
         while !self.stopped.load(Ordering::Relaxed) {
             let Ok(received) = consumer.receive(ReceiveOptions::default()).await else {
-                // A failover: the client asks another broker next time.
+                // During a failover, the client tries another broker on the next receive.
                 tokio::time::sleep(Duration::from_millis(10)).await;
                 continue;
             };
@@ -239,7 +241,7 @@ impl Run {
             for delivery in &received.deliveries {
                 self.arrived(&delivery.body, now);
             }
-            // What could not be acknowledged comes again and is counted as a duplicate.
+            // If the acknowledgement fails, the message is redelivered and counted as a duplicate.
             let _acked = consumer.ack(&received.deliveries).await;
         }
     }
@@ -255,7 +257,8 @@ impl Run {
         }
     }
 
-    /// Number and intended send of a message of this run.
+    /// Returns the sequence number and intended send time, or `None` if the message is not from
+    /// this run.
     fn parse(&self, body: &[u8]) -> Option<(u64, Instant)> {
         let field = |position: usize| {
             let bytes = body.get(8 * position..8 * position + 8)?;
@@ -265,7 +268,7 @@ impl Run {
         Some((field(1)?, self.started + Duration::from_nanos(field(2)?)))
     }
 
-    /// Returns how many messages did not arrive in time.
+    /// Waits up to `GRACE` for undelivered messages, and returns how many are still missing.
     async fn wait_for_the_rest(&self) -> u64 {
         let deadline = Instant::now() + GRACE;
         loop {

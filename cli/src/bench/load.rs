@@ -1,9 +1,12 @@
-//! Starts requests, closed loop or on schedule, and records how long they take.
+//! Closed-loop and open-loop load generation with latency recording.
 //!
-//! Closed loop: a fixed number of callers, each sends its next request when it has its answer.
-//! Open loop: request number n is due n / rate after the start. Callers take due requests in
-//! order; when all callers are busy, requests wait, and their latency grows from the moment they
-//! were due. So a server that stalls for a second shows a second, not one slow request.
+//! In a closed loop, each of a fixed number of workers sends its next request when it receives a
+//! response.
+//!
+//! In an open loop, request `n` is due `n / rate` seconds after the start. Workers take due
+//! requests in order. If all workers are busy, requests wait, and their latency counts from the
+//! time they were due. A one-second server stall therefore affects every request due in that
+//! second, which avoids coordinated omission.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -21,46 +24,46 @@ use tokio::sync::Semaphore;
 
 use crate::exit::Failure;
 
-/// Latencies are recorded with three digits, in microseconds up to five minutes.
+/// The largest recordable latency: five minutes, in microseconds.
 const LATENCY_US_MAX: u64 = 300_000_000;
-/// Recorders, so that callers on different processors rarely meet.
+/// The number of recorder shards, which keeps lock contention between workers low.
 const SHARDS: usize = 16;
 
-/// How hard to press, and for how long.
+/// The concurrency, rate and duration of a load.
 #[derive(Clone, Debug)]
 pub struct Plan {
     concurrency: usize,
-    /// `None`: closed loop.
+    /// The target rate, or `None` for a closed loop.
     requests_per_s: Option<f64>,
     warmup: Duration,
     duration: Duration,
 }
 
-/// One request about to be made.
+/// The worker and the start time assigned to one request.
 #[derive(Clone, Copy, Debug)]
 pub struct Turn {
-    /// The caller, counted from 0.
+    /// The zero-based index of the worker.
     pub caller: usize,
-    /// When the request was due.
+    /// The time at which the request was due.
     pub intended: Instant,
 }
 
-/// What came of a load.
+/// The results of a load, excluding the warm-up.
 #[derive(Debug)]
 pub struct Measured {
-    /// Requests that succeeded.
+    /// The number of successful requests.
     pub requests: u64,
-    /// Messages in them.
+    /// The number of messages in successful requests.
     pub messages: u64,
-    /// Requests that failed, by cause.
+    /// The number of failed requests, by cause.
     pub errors: BTreeMap<&'static str, u64>,
-    /// Requests that were due and never made, for lack of a free caller.
+    /// The number of scheduled requests that never started because all workers were busy.
     pub not_started: u64,
-    /// Of requests that succeeded.
+    /// The latencies of successful requests, in microseconds.
     pub latencies: Histogram<u64>,
-    /// From the end of the warm-up to the last answer.
+    /// The time from the end of the warm-up to the last response.
     pub elapsed: Duration,
-    /// Processor time of this process meanwhile.
+    /// The CPU time that this process used during the measurement.
     pub cpu: Duration,
 }
 
@@ -79,7 +82,7 @@ impl Default for Measured {
 }
 
 impl Plan {
-    /// A rate of 0 makes a closed loop.
+    /// Validates the options and creates a plan. A rate of 0 selects a closed loop.
     pub fn new(
         concurrency: u32,
         requests_per_s: f64,
@@ -97,8 +100,8 @@ impl Plan {
         })
     }
 
-    /// Runs `operation`, which returns the number of messages or the cause of its failure, until
-    /// the time is over, and waits for the last answers.
+    /// Runs `operation` repeatedly until the plan ends, then waits for the requests in flight.
+    /// `operation` returns the number of messages sent, or the cause of its failure.
     pub async fn run<F, Fut>(&self, operation: F) -> Measured
     where
         F: Fn(Turn) -> Fut + Clone + Send + 'static,
@@ -134,7 +137,7 @@ impl Plan {
     }
 }
 
-/// Tells callers when to start.
+/// Decides when workers start their next request.
 enum Pace {
     Closed { end: Instant },
     Open(Arc<Schedule>),
@@ -145,7 +148,7 @@ struct Schedule {
     requests_per_s: f64,
     count: u64,
     taken: AtomicU64,
-    /// One permit for each request that is due and not taken; closed when the time is over.
+    /// Holds one permit for each request that is due but not started. Closed when the run ends.
     due: Semaphore,
 }
 
@@ -160,13 +163,14 @@ impl Pace {
             due: Semaphore::new(0),
         });
         let paced = Arc::clone(&schedule);
-        // A thread of its own, as the timers of tokio tick once a millisecond only. It ends with
-        // the schedule.
+        // Use a dedicated thread, because Tokio's timers have a resolution of only 1 ms. The thread
+        // exits when the schedule ends.
         std::thread::spawn(move || paced.release(end));
         Pace::Open(schedule)
     }
 
-    /// When the next request was due, once it is; `None` when the time is over.
+    /// Waits until the next request is due and returns its due time, or `None` if the run has
+    /// ended.
     async fn next(&self) -> Option<Instant> {
         match self {
             Pace::Closed { end } => Some(Instant::now()).filter(|now| now < end),
@@ -268,31 +272,31 @@ impl Recorder {
     }
 }
 
-/// The value of an option that is a number of seconds.
+/// Converts `seconds` to a duration, or returns a usage error that names `option`.
 pub fn span(option: &str, seconds: f64) -> Result<Duration, Failure> {
     Duration::try_from_secs_f64(seconds)
         .map_err(|error| Failure::usage(format!("{option} {seconds}: {error}")))
 }
 
-/// An empty histogram of microseconds.
+/// Returns an empty histogram of microseconds with three significant digits.
 pub fn histogram() -> Histogram<u64> {
     // The bounds are valid: 1 <= low, 2 * low <= high, at most 5 digits.
-    #[expect(clippy::expect_used, reason = "constant arguments, see above")]
-    Histogram::new_with_bounds(1, LATENCY_US_MAX, 3).expect("constant bounds")
+    #[expect(clippy::expect_used, reason = "the constant bounds are valid")]
+    Histogram::new_with_bounds(1, LATENCY_US_MAX, 3).expect("the histogram bounds are valid")
 }
 
-/// Records a latency; one beyond the bounds counts as the bound.
+/// Records a latency, clamped to the bounds of the histogram.
 pub fn record(histogram: &mut Histogram<u64>, latency: Duration) {
     let us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
     histogram.saturating_record(us.max(1));
 }
 
-/// Adds what `from` holds. Both have the same bounds, so nothing can be out of range.
+/// Adds the samples of `from` to `into`. This cannot fail, because both have the same bounds.
 pub fn merge(into: &mut Histogram<u64>, from: &Histogram<u64>) {
     let _in_range = into.add(from);
 }
 
-/// Processor time this process has used, in user and kernel mode.
+/// Returns the CPU time that this process has used in user and kernel mode.
 pub fn cpu_time() -> Duration {
     let time = rustix::time::clock_gettime(ClockId::ProcessCPUTime);
     Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec.unsigned_abs() as u32)
@@ -332,7 +336,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_stall_shows_in_the_latency_of_everything_that_was_due_meanwhile() {
-        // One caller that needs 100 ms for each request, while one is due every 10 ms.
+        // The only worker takes 100 ms per request, but a request is due every 10 ms.
         let measured = plan(1, 100.0)
             .run(|_| async {
                 tokio::time::sleep(100 * MS).await;

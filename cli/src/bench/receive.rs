@@ -1,4 +1,4 @@
-//! `raftmq bench receive`: drains a topic.
+//! `raftmq bench receive`: drains a topic and measures receive and acknowledgement performance.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -29,35 +29,35 @@ use super::report::Throughput;
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 
-/// Long enough that nothing comes again while the bench runs.
+/// An invisible duration long enough to prevent redeliveries during the benchmark.
 const INVISIBLE: Duration = Duration::from_secs(600);
 
 #[derive(Args)]
 pub struct ReceiveArgs {
-    /// The topic
+    /// Topic to receive from
     #[arg(long, default_value = "bench")]
     topic: String,
 
-    /// The consumer group
+    /// Consumer group to receive with
     #[arg(long, default_value = "bench")]
     group: String,
 
-    /// Concurrent receives
+    /// Number of concurrent receive requests
     #[arg(long, default_value_t = 32, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(1..=10_000))]
     concurrency: u32,
 
-    /// Connections to each broker, each a client of its own
+    /// Number of connections to each broker; each connection is a separate client
     #[arg(long, default_value_t = 4, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(1..=1_000))]
     connections: u32,
 
-    /// Most messages in one receive
+    /// Maximum number of messages per receive request
     #[arg(long, default_value_t = 32, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(1..=32))]
     batch: u32,
 
-    /// How long to receive at most; ends earlier when the topic is drained
+    /// Maximum duration in seconds; the benchmark stops earlier if the topic is drained
     #[arg(long, default_value_t = 10.0)]
     seconds: f64,
 }
@@ -70,17 +70,17 @@ struct Report<'a> {
     concurrency: u32,
     connections: u32,
     batch: u32,
-    /// Whether it ended because nothing was left.
+    /// Whether the benchmark stopped because the topic was drained.
     drained: bool,
     #[serde(flatten)]
     throughput: Throughput,
-    /// Of receives that brought messages.
+    /// The latency of receives that returned at least one message.
     #[serde(flatten)]
     latency: Percentiles,
     ack_latency: Percentiles,
 }
 
-/// What all callers have seen.
+/// The statistics of all workers combined.
 struct Seen {
     receives: Measured,
     body_bytes: u64,
@@ -153,7 +153,7 @@ impl Drain {
         };
         while Instant::now() < self.end && !self.drained.load(Ordering::Relaxed) {
             match self.receive(consumer, receive).await {
-                // A whole long poll without a message: nothing is left that could be had.
+                // A full long poll returned nothing, so no deliverable messages are left.
                 Ok(0) => self.drained.store(true, Ordering::Relaxed),
                 Ok(_) => {}
                 Err(error) => {

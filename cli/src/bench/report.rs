@@ -1,4 +1,4 @@
-//! Numbers of a benchmark: one JSON line for programs, a few lines for people.
+//! Benchmark statistics, which serialize to JSON and format as text.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::load::Measured;
 use crate::output;
 
-/// Where latencies lie, in microseconds.
+/// A latency distribution, in microseconds.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Percentiles {
     mean_us: f64,
@@ -22,21 +22,21 @@ pub struct Percentiles {
     max_us: u64,
 }
 
-/// How much was done, in how much time.
+/// The totals and rates of a run.
 #[derive(Debug, Serialize)]
 pub struct Throughput {
     messages: u64,
     requests: u64,
-    /// Requests that failed after all their attempts.
+    /// The number of requests that failed after all retries.
     errors: u64,
     errors_by_cause: BTreeMap<&'static str, u64>,
-    /// Requests that were due and never made, for lack of a free caller.
+    /// The number of scheduled requests that never started because all workers were busy.
     not_started: u64,
     elapsed_s: f64,
     messages_per_s: f64,
     requests_per_s: f64,
     mib_per_s: f64,
-    /// Of this process, server not included.
+    /// The CPU time of the benchmark process, excluding the server.
     cpu_s: f64,
 }
 
@@ -57,7 +57,7 @@ impl From<&Histogram<u64>> for Percentiles {
 }
 
 impl Percentiles {
-    /// `p50 1.2 ms, p90 ...`
+    /// Formats the main percentiles, such as `p50 1.2 ms, p90 ...`.
     pub fn text(&self) -> String {
         let part =
             |name: &str, us: u64| format!("{name} {}", output::duration(Duration::from_micros(us)));
@@ -94,7 +94,7 @@ impl Throughput {
     pub fn text(&self) -> String {
         let mut text = format!(
             "{:.0} messages/s, {:.0} requests/s, {:.1} MiB/s in {:.1} s\n  \
-             {} messages, {} errors, {:.1} s of processor time here\n",
+             {} messages, {} errors, {:.1} s of client CPU time\n",
             self.messages_per_s,
             self.requests_per_s,
             self.mib_per_s,
@@ -108,7 +108,7 @@ impl Throughput {
         }
         if self.not_started > 0 {
             text.push_str(&format!(
-                "  {} requests were due and not made: the rate is more than was possible\n",
+                "  {} scheduled requests never started: the target rate was not reached\n",
                 self.not_started
             ));
         }

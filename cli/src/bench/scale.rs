@@ -1,11 +1,14 @@
-//! `raftmq bench scale`: small sends under background load, that is many topics, groups, clients or messages.
+//! `raftmq bench scale`: the performance of small sends under background load, such as many topics,
+//! consumer groups, clients or messages.
 //!
-//! Two brokers are measured in turns, one with the load and one without it, so that noise affects both alike.
+//! A loaded broker and an unloaded baseline broker are measured alternately, so that noise affects
+//! both equally.
 //!
-//! The clients of the background load run at the lowest priority. Real ones have machines of their own: what counts is what
-//! the broker does for them. A row says how much they got done.
+//! The background clients run at the lowest CPU priority. In production they run on other machines,
+//! so only the work that they cause in the broker is of interest. Each result row reports their
+//! throughput.
 //!
-//! Not here: starting the brokers (`benchmarks/scale.py`).
+//! `benchmarks/scale.py` starts the brokers.
 
 use std::future::poll_fn;
 use std::iter;
@@ -61,47 +64,49 @@ use crate::descriptors::raise_limit;
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 
-/// Calls under way while topics, groups, clients and messages are made.
+/// The number of concurrent requests used to create topics, groups, clients and messages.
 const MAKERS: usize = 64;
-/// Of a small send.
+/// The body size of a small send.
 const BODY_BYTES: u32 = 100;
-/// Of a message that is read slowly.
+/// The body size of the messages for the slow reader.
 const LARGE_BODY_BYTES: u32 = 64 << 10;
-/// Long enough that nothing comes back meanwhile.
+/// An invisible duration long enough to prevent redeliveries during a scenario.
 const INVISIBLE: Duration = Duration::from_secs(3600);
-/// How long to send before each measurement.
+/// The duration of the warm-up before each measurement.
 const WARMUP_SECONDS: f64 = 0.25;
-/// For a row, with all that it makes.
+/// The time limit for one scenario, including its setup.
 const LIMIT: Duration = Duration::from_secs(400);
-/// Until a broker has done what clients left behind that came or went.
+/// The time that a broker needs to finish the work caused by clients connecting or disconnecting.
 const SETTLE: Duration = Duration::from_secs(1);
-/// Until then the allocator keeps memory that was freed, and what is made next seems to take none.
+/// The time for which the allocator retains freed memory. New allocations reuse that memory and do
+/// not show up in the resident size.
 const MEMORY_RETURNED_WITHIN: Duration = Duration::from_secs(12);
-/// Beside consumers that wait.
+/// The number of topics in the scenario with long-polling consumers.
 const TOPICS: usize = 10_000;
 const GROUPS: usize = 1_000;
-/// Clients that receive from one topic.
+/// The number of clients that receive from one topic.
 const CONSUMERS: u32 = 8;
-/// Topics whose messages go one topic after the other.
+/// The number of topics in the retention scenario. Their messages expire one topic at a time.
 const TRIMS: usize = 6;
-/// Receives of a client before it restarts, and how many messages each brings.
+/// The number of receives that a client makes before it restarts.
 const RECEIVES: usize = 3;
 const RECEIVED: usize = 32;
 
-/// The background load, as it is called in the table.
+/// A background load scenario. The help text of a variant, prefixed with the count, is also the
+/// label of its result row.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Beside {
-    /// nothing
+    /// no background load
     Nothing,
-    /// a scrape of the metrics every 0.2 s
+    /// a metrics scrape every 0.2 s
     Scrapes,
-    /// one snapshot after the other
+    /// back-to-back snapshots
     Snapshots,
-    /// messages that retention deletes meanwhile
+    /// messages being deleted by retention
     Trims,
-    /// clients that leave with about 100 messages each and connect again meanwhile
+    /// clients that disconnect with about 100 messages in flight each, then reconnect
     Restarts,
-    /// consumers that wait, with 10,000 topics and 1,000 groups
+    /// long-polling consumers, with 10,000 topics and 1,000 groups
     Consumers,
     /// topics
     Topics,
@@ -111,46 +116,49 @@ enum Beside {
     InFlight,
     /// messages that a group has not received
     Backlog,
-    /// messages with which a group catches up meanwhile
+    /// backlog messages that a group is catching up on
     CatchUp,
-    /// a client that hardly reads its answers
+    /// a client that reads its responses very slowly
     SlowReader,
-    /// messages that consumers had when they died
+    /// messages in flight to crashed consumers
     DeadMember,
     /// a dead node in a group of three
     DeadNode,
-    /// messages in a message group that is held up
+    /// messages in a blocked FIFO message group
     PoisonedGroup,
 }
 
 #[derive(Args)]
 pub struct ScaleArgs {
-    /// Background load, one after the other. Topics, groups and messages stay: catch-up reads those of backlog
-    #[arg(value_enum, required = true, value_name = "WHAT")]
+    /// Background loads to run, in order. Topics, groups and messages are not cleaned up, so
+    /// catch-up can consume the messages that backlog created
+    #[arg(value_enum, required = true, value_name = "LOAD")]
     beside: Vec<Beside>,
 
-    /// How many of each, instead of the numbers in docs/performance.md
+    /// Number of topics, groups, clients or messages in each load, instead of the defaults listed
+    /// in docs/performance.md
     #[arg(long, value_name = "COUNT")]
     count: Option<usize>,
 
-    /// Client port of another broker, which has no background load: the baseline
+    /// Client address of the baseline broker, which gets no background load
     #[arg(long, value_name = "HOST:PORT")]
     alone: String,
 
-    /// Process of the broker, if it is on this machine: tells how much memory each thing takes
+    /// Process ID of the loaded broker, if it is local; enables the memory and CPU measurements
     #[arg(long, value_name = "PID")]
     pid: Option<u32>,
 
-    /// Measurements of each broker, of which the medians count
+    /// Number of measurements of each broker; the report shows the medians
     #[arg(long, default_value_t = 5, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(1..=1_000))]
     rounds: u32,
 
-    /// How long to measure the rate in each turn, and then the latency
+    /// Duration in seconds of the throughput measurement, and of the latency measurement, in each
+    /// round
     #[arg(long, default_value_t = 1.0)]
     seconds: f64,
 
-    /// HTTP port of the broker, which is asked for its metrics
+    /// HTTP address of the loaded broker, used to read its metrics
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:8082")]
     http: String,
 
@@ -158,14 +166,15 @@ pub struct ScaleArgs {
     admin: AdminArgs,
 }
 
-/// Small sends to one broker.
+/// The performance of small sends to one broker.
 #[derive(Clone, Copy, Serialize)]
 struct Sends {
-    /// As fast as 64 callers can.
+    /// The closed-loop throughput with 64 workers.
     messages_per_s: f64,
-    /// Of 500 sends a second.
+    /// The 99th percentile latency at 500 sends per second.
     p99_us: f64,
-    /// While the rate was measured: clients that restarted each second, or messages with which a group caught up.
+    /// The rate of the background load during the throughput measurement: client restarts or
+    /// consumed backlog messages per second.
     meanwhile_per_s: f64,
     errors: u64,
 }
@@ -176,20 +185,22 @@ struct Row {
     #[serde(flatten)]
     sends: Sends,
     alone: Sends,
-    /// Medians of the ratios within each round: the speed of a machine changes less within a round than between rounds.
+    /// The median of the per-round ratios of loaded to baseline, as is `p99_ratio`. A machine's
+    /// speed varies less within a round than between rounds.
     rate_ratio: f64,
     p99_ratio: f64,
-    /// Processors that the broker uses while the other one is measured, if its process is known.
+    /// The CPU cores that the loaded broker uses while the baseline is measured. Requires `--pid`.
     idle_processors: Option<f64>,
-    /// Log entries that took longer than 10 ms to apply: everything else waits for that.
+    /// The number of log entries that took more than 10 ms to apply. A slow apply blocks all other
+    /// requests.
     slow_applies: u64,
 }
 
-/// What one of many things takes.
+/// The memory cost of one topic, group, consumer or message.
 #[derive(Serialize)]
 struct Weight {
     each: &'static str,
-    /// Of the resident memory of the broker.
+    /// The growth of the broker's resident memory per item.
     bytes: u64,
     count: usize,
 }
@@ -201,9 +212,10 @@ struct Scale {
     alone: EndpointArgs,
     admin: Admin,
     output: OutputArgs,
-    /// Runs the clients of the background load.
+    /// The runtime of the background clients.
     background: runtime::Handle,
-    /// See [`Sends::meanwhile_per_s`].
+    /// The number of completed background operations, from which [`Sends::meanwhile_per_s`] is
+    /// computed.
     done: Arc<AtomicU64>,
 }
 
@@ -215,7 +227,7 @@ pub async fn run(
     raise_limit(1);
     let alone = EndpointArgs { endpoint: args.alone.clone() };
     let admin = args.admin.admin();
-    // On Linux a thread has a priority of its own. If this fails, the ratios are only worse.
+    // On Linux, the nice value is per thread. A failure only makes the measured ratios worse.
     let give_way = || _ = rustix::process::setpriority_process(None, 19);
     let threads =
         runtime::Builder::new_multi_thread().enable_all().on_thread_start(give_way).build();
@@ -228,7 +240,7 @@ pub async fn run(
 }
 
 impl Beside {
-    /// How many there are by default; 0: it has no number.
+    /// Returns the default number of items, or 0 if the scenario has no count.
     fn count(self) -> usize {
         match self {
             Self::Backlog | Self::CatchUp => 10_000_000,
@@ -265,18 +277,18 @@ fn median(values: impl Iterator<Item = f64>) -> f64 {
 impl Row {
     fn text(&self) -> String {
         let Self { beside, sends, slow_applies, .. } = self;
-        let idle = self.idle_processors.map(|it| format!(", {it:.2} processors when idle"));
+        let idle = self.idle_processors.map(|it| format!(", {it:.2} CPU cores when idle"));
         let done = Some(sends.meanwhile_per_s).filter(|it| *it > 0.0);
         format!(
-            "{:.0} sends/s, {:.0} % of alone; p99 {:.1} ms, {:.1} times alone; {} errors, \
-             {slow_applies} slow applies{}  beside {beside}{}",
+            "{:.0} sends/s, {:.0} % of baseline; p99 {:.1} ms, {:.1} times baseline; {} errors, \
+             {slow_applies} slow applies{}  with {beside}{}",
             sends.messages_per_s,
             100.0 * self.rate_ratio,
             sends.p99_us / 1e3,
             self.p99_ratio,
             sends.errors + self.alone.errors,
             idle.unwrap_or_default(),
-            done.map(|it| format!(" ({it:.0} a second)")).unwrap_or_default(),
+            done.map(|it| format!(" ({it:.0} per second)")).unwrap_or_default(),
         )
     }
 }
@@ -285,12 +297,14 @@ impl Scale {
     async fn measure_all(&self) -> Result<(), Failure> {
         for beside in &self.args.beside {
             let measured = tokio::time::timeout(LIMIT, Box::pin(self.measure(*beside))).await;
-            measured.map_err(|_| Failure::failed(format!("{beside:?} took over {LIMIT:?}")))??;
+            measured
+                .map_err(|_| Failure::failed(format!("{beside:?} timed out after {LIMIT:?}")))??;
         }
         Ok(())
     }
 
-    /// The tasks and connections that `work` makes belong to the background load.
+    /// Polls `work` in the context of the background runtime, so that the tasks and connections
+    /// that it creates run at low priority.
     fn in_background<T>(&self, work: impl Future<Output = T>) -> impl Future<Output = T> {
         let mut work = Box::pin(work);
         poll_fn(move |context| {
@@ -357,7 +371,8 @@ impl Scale {
         let meanwhile_per_s = done as f64 / begin.elapsed().as_secs_f64();
         let steady = send::load(&load(500.0), endpoint, None, None).await?;
         let p99_us = match steady.latencies.is_empty() {
-            // All callers waited for answers to earlier sends until the end.
+            // No send was measured, because all workers were blocked on warm-up sends until the
+            // end.
             true => (WARMUP_SECONDS + self.args.seconds) * 1e6,
             false => steady.latencies.value_at_quantile(0.99) as f64,
         };
@@ -369,13 +384,14 @@ impl Scale {
         })
     }
 
-    /// Makes what is there all the time. Returns the tasks that must run until the end.
+    /// Creates the state that lasts for the whole scenario. Returns the tasks that must run until
+    /// it ends.
     async fn set_up(&self, beside: Beside, count: usize) -> Result<Vec<AbortHandle>, Failure> {
         match beside {
             Beside::Consumers => {
                 self.make_topics(TOPICS).await?;
                 self.make_groups(GROUPS).await?;
-                let waiting = self.weigh("consumer that waits", count, self.wait(count)).await?;
+                let waiting = self.weigh("long-polling consumer", count, self.wait(count)).await?;
                 stop(waiting).await;
             }
             Beside::Topics => self.weigh("topic", count, self.make_topics(count)).await?,
@@ -395,9 +411,10 @@ impl Scale {
             Beside::SlowReader => self.fill(topic("scale-large"), 512, LARGE_BODY_BYTES).await?,
             Beside::DeadMember => {
                 self.fill(topic("scale-dead"), count, BODY_BYTES).await?;
-                // They end without telling the broker.
+                // The consumers disappear without notifying the broker, as in a crash.
                 drop(self.receive_and_hold("scale-dead").await?);
-                // Until the first of their messages comes back, a dead member costs nothing.
+                // Wait for the first redelivery, because a dead consumer causes no load before
+                // then.
                 let next = Consumer::start(self.consumer("scale-dead")).await?;
                 while next.receive(ReceiveOptions::default()).await?.deliveries.is_empty() {}
             }
@@ -405,7 +422,8 @@ impl Scale {
                 let message_types = vec![MessageType::Fifo.into()];
                 let poisoned = CreateTopicRequest { message_types, ..topic("scale-poisoned") };
                 self.fill(poisoned, count, BODY_BYTES).await?;
-                // Takes the first message of the message group, and dies.
+                // This consumer receives the first message of the message group and never
+                // acknowledges it.
                 let dead = Consumer::start(self.consumer("scale-poisoned")).await?;
                 let first =
                     ReceiveOptions { count_max: 1, invisible: INVISIBLE, ..Default::default() };
@@ -418,7 +436,7 @@ impl Scale {
 
     /// Starts the tasks that run only while sends are measured.
     async fn start(&self, beside: Beside, count: usize) -> Result<Vec<AbortHandle>, Failure> {
-        // Of both measurements.
+        // The total duration of the throughput and latency measurements.
         let turn = Duration::from_secs_f64(2.0 * (WARMUP_SECONDS + self.args.seconds));
         Ok(match beside {
             Beside::Scrapes => vec![spawn(scrape(self.args.http.clone()))],
@@ -450,7 +468,7 @@ impl Scale {
             }
             Beside::Consumers => {
                 let waiting = self.wait(count).await?;
-                // Until all their receives have arrived.
+                // Wait until all long polls have reached the broker.
                 sleep(2 * SETTLE).await;
                 waiting
             }
@@ -477,7 +495,7 @@ impl Scale {
         })
     }
 
-    /// Makes many things, and prints how much memory each takes.
+    /// Runs `make`, which creates `count` items, and prints the broker's memory growth per item.
     async fn weigh<T>(
         &self,
         each: &'static str,
@@ -490,7 +508,7 @@ impl Scale {
         if let (Some(before), Some(after)) = (before, self.resident_bytes()) {
             let bytes = after.saturating_sub(before) / count as u64;
             self.output.print(&Weight { each, bytes, count }, |_| {
-                format!("{bytes} bytes of memory for each {each}, of {count}")
+                format!("{bytes} bytes of memory per {each} (measured with {count})")
             })?;
         }
         Ok(made)
@@ -503,16 +521,17 @@ impl Scale {
         Some(kib << 10)
     }
 
-    /// Of all threads of the broker so far.
+    /// Returns the total CPU time of all threads of the broker.
     fn processor_time(&self) -> Option<Duration> {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.args.pid?)).ok()?;
         let (_, fields) = stat.rsplit_once(')')?;
-        // Fields 14 and 15 of proc(5), in ticks, of which Linux shows a hundred a second.
+        // Fields 14 and 15 in proc(5) are `utime` and `stime`, in clock ticks of 10 ms.
         let ticks = fields.split_whitespace().skip(11).take(2).map(str::parse::<u64>);
         Some(Duration::from_millis(ticks.sum::<Result<u64, _>>().ok()? * 10))
     }
 
-    /// Since the broker started; 0 if it does not say.
+    /// Returns the number of applies slower than 10 ms since the broker started, or 0 if the
+    /// metrics are unavailable.
     async fn slow_applies(&self) -> u64 {
         let page = metrics(&self.args.http).await;
         let count = |name: &str| {
@@ -535,7 +554,7 @@ impl Scale {
         .await
     }
 
-    /// Consumers that wait for messages, each on a topic of its own as far as there are enough.
+    /// Starts `count` long-polling consumers, spread round-robin over the topics and groups.
     async fn wait(&self, count: usize) -> Result<Vec<AbortHandle>, Failure> {
         let consumer = |number: usize| {
             let (topic, group) = (numbered(number % TOPICS), numbered(number % GROUPS));
@@ -544,7 +563,7 @@ impl Scale {
         Ok(connect((0..count).map(consumer)).await?.into_iter().map(wait).collect())
     }
 
-    /// Consumers that have received all messages of the topic, and acknowledge none.
+    /// Returns consumers that have received all messages of the topic without acknowledging any.
     async fn receive_and_hold(&self, name: &str) -> Result<Vec<Consumer>, Failure> {
         let consumers = connect(iter::repeat_n(self.holder(name), CONSUMERS as usize)).await?;
         let received = consumers.iter().map(async |consumer| {
@@ -555,23 +574,23 @@ impl Scale {
         Ok(consumers)
     }
 
-    /// Keeps what it receives for as long as it lives.
+    /// Returns options for a consumer whose messages stay in flight for as long as it is alive.
     fn holder(&self, name: &str) -> ConsumerOptions {
         ConsumerOptions { auto_renew: true, ..self.consumer(name) }
     }
 
-    /// Of a topic and a group of that name.
+    /// Returns consumer options in which both the topic and the group are `name`.
     fn consumer(&self, name: &str) -> ConsumerOptions {
         ConsumerOptions::new(self.endpoint.endpoints(), name, name)
     }
 
-    /// Several of them.
+    /// Starts `CONSUMERS` consumers for the topic and group `name`.
     async fn consumers(&self, name: &str) -> Result<Vec<Consumer>, Failure> {
         Ok(consumers(&self.endpoint, name, name, CONSUMERS).await?)
     }
 
-    /// Makes a topic and a group of the same name, and sends this many messages: in a FIFO topic, of
-    /// one message group.
+    /// Creates `topic` and a consumer group of the same name, and sends `count` messages. In a FIFO
+    /// topic, all messages belong to one message group.
     async fn fill(
         &self,
         topic: CreateTopicRequest,
@@ -583,16 +602,17 @@ impl Scale {
         let group = CreateGroupRequest { name: name.clone(), fifo, ..Default::default() };
         create_group(&self.admin, group).await?;
         let options = ProducerOptions::new(self.endpoint.endpoints(), name);
-        // Many large requests wait for each other.
+        // Use a long timeout, because many large requests queue behind each other.
         let options = ProducerOptions { request_timeout: Duration::from_secs(30), ..options };
         let producer = Producer::start(options).await?;
         let body = random_body(body_bytes);
-        // Each with an id of its own: of equal ones the broker keeps the first.
+        // Each message needs a fresh id, because the broker deduplicates by id.
         let message = || OutgoingMessage {
             message_group: fifo.then(|| "poisoned".to_owned()),
             ..OutgoingMessage::new(body.clone())
         };
-        // All requests under way stay below what a node holds of one connection, where each message counts 1 KiB more.
+        // Keep the requests in flight below the node's per-connection memory budget, which charges
+        // an extra 1 KiB per message.
         let batch = ((1 << 19) / body_bytes as usize).clamp(1, MESSAGES_MAX / 4);
         many(count.div_ceil(batch), async |number| {
             let rest = count - number * batch;
@@ -611,7 +631,7 @@ fn topic(name: &str) -> CreateTopicRequest {
     CreateTopicRequest { name: name.to_owned(), ..Default::default() }
 }
 
-/// Makes `count` calls, some of them at the same time.
+/// Runs `call` for each number in `0..count`, with up to `MAKERS` in flight.
 async fn many<F>(count: usize, call: impl FnMut(usize) -> F) -> Result<(), Failure>
 where
     F: Future<Output = Result<(), Failure>>,
@@ -620,7 +640,7 @@ where
     numbers.try_for_each_concurrent(MAKERS, call).await
 }
 
-/// Clients with connections of their own.
+/// Starts one consumer, with separate connections, for each set of options.
 async fn connect(all: impl Iterator<Item = ConsumerOptions>) -> Result<Vec<Consumer>, Failure> {
     let started = stream::iter(all).map(Consumer::start).buffer_unordered(MAKERS);
     Ok(started.try_collect::<Vec<_>>().await?)
@@ -634,7 +654,7 @@ async fn create_group(admin: &Admin, group: CreateGroupRequest) -> Result<(), Fa
     made(admin.call(group, AdminClient::create_group).await)
 }
 
-/// What exists already is from an earlier run.
+/// Treats `AlreadyExists` as success, because an earlier run may have created the resource.
 fn made<T>(result: Result<T, AdminError>) -> Result<(), Failure> {
     match result {
         Ok(_) | Err(AdminError::Refused { code: tonic::Code::AlreadyExists, .. }) => Ok(()),
@@ -656,7 +676,7 @@ fn wait(consumer: Consumer) -> AbortHandle {
     spawn(async move { while consumer.receive(receive).await.is_ok() {} })
 }
 
-/// Receives and acknowledges as fast as it can.
+/// Receives and acknowledges messages as fast as possible.
 async fn catch_up(consumer: Consumer, done: Arc<AtomicU64>) {
     while let Ok(received) = consumer.receive(ReceiveOptions::default()).await {
         if consumer.ack(&received.deliveries).await.is_err() {
@@ -666,7 +686,7 @@ async fn catch_up(consumer: Consumer, done: Arc<AtomicU64>) {
     }
 }
 
-/// Leaves after a while, connects again, and stays.
+/// Closes `old` after the delay `after`, reconnects, and stays connected until the task is aborted.
 async fn restart(old: Consumer, client: ConsumerOptions, after: Duration, done: Arc<AtomicU64>) {
     sleep(after).await;
     old.close().await;
@@ -675,7 +695,7 @@ async fn restart(old: Consumer, client: ConsumerOptions, after: Duration, done: 
     std::future::pending().await
 }
 
-/// Asks for 2 MiB, and reads one message of that a second.
+/// Repeatedly pulls 2 MiB, and reads the response stream at one message per second.
 async fn read_slowly(mut client: MessagingServiceClient<Channel>) {
     let name = || Some(Resource { name: "scale-large".to_owned(), ..Default::default() });
     loop {
@@ -704,7 +724,7 @@ async fn scrape(address: String) {
     }
 }
 
-/// The metrics page; empty if it is unavailable.
+/// Returns the metrics page, or an empty string if it is unavailable.
 async fn metrics(address: &str) -> String {
     let ask = async {
         let mut connection = TcpStream::connect(address).await?;
@@ -720,7 +740,7 @@ async fn metrics(address: &str) -> String {
 async fn snapshots(admin: Admin) {
     loop {
         let request = TriggerSnapshotRequest {};
-        // One may be under way.
+        // Ignore errors, because a snapshot may already be in progress.
         let _ = admin.call(request, AdminClient::trigger_snapshot).await;
         sleep(Duration::from_millis(100)).await;
     }

@@ -1,4 +1,4 @@
-//! `raftmq bench send`.
+//! `raftmq bench send`: measures send throughput and latency over gRPC or the remoting protocol.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,25 +35,25 @@ pub struct SendArgs {
     #[command(flatten)]
     load: LoadArgs,
 
-    /// Speak the remoting protocol of RocketMQ 4; the endpoint is its name server
+    /// Use the RocketMQ 4 remoting protocol; --endpoint must then be a name server
     #[arg(long, conflicts_with = "due_in_seconds")]
     classic: bool,
 
-    /// Spread the requests at random over this many message groups; for topics of type fifo
+    /// Distribute the requests randomly over this many message groups; for FIFO topics
     #[arg(long, value_name = "COUNT", conflicts_with_all = ["classic", "due_in_seconds"],
           value_parser = clap::value_parser!(u32).range(1..))]
     message_groups: Option<u32>,
 
-    /// Deliver all messages this long after the start of the run; for topics of type delay
+    /// Schedule all messages for delivery this many seconds after the run starts; for delay topics
     #[arg(long, value_name = "SECONDS")]
     due_in_seconds: Option<f64>,
 
-    /// Spread their due times at random over this period
+    /// Distribute the delivery times randomly over this many seconds, starting at --due-in-seconds
     #[arg(long, default_value_t = 1.0, value_name = "SECONDS", requires = "due_in_seconds")]
     due_spread_seconds: f64,
 }
 
-/// When the messages of a run are due.
+/// The time window in which the delayed messages of a run become due.
 #[derive(Clone, Copy)]
 pub struct Due {
     from: SystemTime,
@@ -74,7 +74,7 @@ struct Report<'a> {
     concurrency: u32,
     connections: u32,
     messages_per_request: u32,
-    /// Messages offered per second; 0: closed loop.
+    /// The target rate in messages per second, or 0 for a closed loop.
     rate: f64,
     #[serde(flatten)]
     throughput: Throughput,
@@ -111,7 +111,7 @@ pub async fn run(
     })
 }
 
-/// Sends with connections of its own.
+/// Runs a send load over new gRPC connections, and closes them afterwards.
 pub async fn load(
     args: &LoadArgs,
     endpoint: &EndpointArgs,
@@ -146,7 +146,8 @@ pub async fn load(
     Ok(measured)
 }
 
-/// The same as a classic client does it: each request goes to a queue that the client chooses.
+/// Runs a send load over the remoting protocol. Like a RocketMQ 4 client, it chooses the queue of
+/// each request itself.
 async fn classic_load(args: &LoadArgs, endpoint: &EndpointArgs) -> Result<Measured, Failure> {
     let name_server = endpoint.endpoints().swap_remove(0);
     let clients = (0..args.connections).map(|_| Cluster::new(name_server.clone()));

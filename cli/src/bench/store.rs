@@ -1,7 +1,8 @@
-//! `raftmq bench store`: the replicated log without the network of clients and without topics.
+//! `raftmq bench store`: benchmarks the replicated log without client networking or topics.
 //!
-//! One node, one process: entries go through Raft, the commit log, fdatasync and an `apply` that
-//! only counts. What a broker does beside that is the difference to `raftmq bench send`.
+//! A single node runs in this process. Entries pass through Raft, the commit log, `fdatasync` and a
+//! no-op state machine. The difference from `raftmq bench send` is the cost of the rest of the
+//! broker.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -29,31 +30,33 @@ use super::report::Throughput;
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 
-/// Longest wait for the start, the leader and the last answers: a server would wait until a full disk has room.
+/// The timeout for startup, for the election and for the last responses. Without it, the node would
+/// wait indefinitely for a full disk to get free space.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Args)]
 pub struct StoreArgs {
-    /// Directory on the disk in question; the log is written into a new folder there and removed
+    /// Directory on the disk to measure; the log is written to a temporary subdirectory and then
+    /// removed
     #[arg(long, default_value = ".")]
     dir: PathBuf,
 
-    /// Size of each message
+    /// Size of each message body
     #[arg(long, default_value_t = 1024, value_name = "BYTES",
           value_parser = clap::value_parser!(u32).range(1..=4 << 20))]
     body_bytes: u32,
 
-    /// Messages in one log entry: a broker gathers what waits
+    /// Number of messages per log entry, to model how a broker batches concurrent sends
     #[arg(long, default_value_t = 85, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(1..=1_024))]
     messages_per_entry: u32,
 
-    /// Entries in flight at the same time
+    /// Number of log entries in flight
     #[arg(long, default_value_t = 3, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(1..=1_000))]
     concurrency: u32,
 
-    /// How long to measure
+    /// Duration of the measurement, in seconds
     #[arg(long, default_value_t = 10.0)]
     seconds: f64,
 }
@@ -66,12 +69,12 @@ struct Report {
     concurrency: u32,
     #[serde(flatten)]
     throughput: Throughput,
-    /// Of an entry, from its proposal until it was applied.
+    /// The latency of an entry from proposal to apply.
     #[serde(flatten)]
     latency: Percentiles,
 }
 
-/// Keeps nothing of what it applies.
+/// A state machine that discards the entries that it applies.
 struct Counting;
 
 impl Apply for Counting {
@@ -94,13 +97,14 @@ pub async fn run(args: StoreArgs, output: OutputArgs) -> Result<(), Failure> {
     let entry_bytes = u64::from(args.body_bytes) * u64::from(args.messages_per_entry);
     if entry_bytes > BODY_BYTES_MAX as u64 {
         let text = format!(
-            "an entry would have {entry_bytes} bytes, of {BODY_BYTES_MAX} at most: lower --messages-per-entry"
+            "entry size of {entry_bytes} bytes exceeds the limit of {BODY_BYTES_MAX}; lower \
+             --messages-per-entry"
         );
         return Err(Failure::usage(text));
     }
     let directory = args.dir.join(format!("raftmq-bench-store-{}", std::process::id()));
     let measured = measure(&args, directory.clone()).await;
-    // Removed whether or not the disk held out.
+    // Remove the directory even if the measurement failed.
     let removed = std::fs::remove_dir_all(&directory);
     let report = measured?;
     removed?;
@@ -131,11 +135,11 @@ async fn measure(args: &StoreArgs, directory: PathBuf) -> Result<Report, Failure
         settings: HashMap::new(),
         feature_level: raftmq_broker::command::FEATURE_LEVEL,
         on_fatal: Arc::new(|error| {
-            raftmq_broker::end_process(&format!("the commit log could not be written: {error}"));
+            raftmq_broker::end_process(&format!("failed to write the commit log: {error}"));
         }),
     };
     let stuck =
-        |_| Failure::failed(format!("the disk of {} is full, or hangs", args.dir.display()));
+        |_| Failure::failed(format!("the disk of {} is full or stalled", args.dir.display()));
     let starting = RaftGroup::start(config, Box::new(Counting));
     let started = tokio::time::timeout(WAIT_MAX, starting).await.map_err(stuck)?;
     let raft = started.map_err(Failure::failed)?;

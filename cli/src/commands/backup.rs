@@ -1,4 +1,8 @@
-//! `raftmq backup`: copies of a broker group, and new groups from them.
+//! `raftmq backup`: creates, lists, verifies and restores backups of a broker group.
+//!
+//! A backup is a manifest (`manifest`) that refers to files in a directory or object store
+//! (`store`). Backups in the same location share files, so only the first one is a full copy.
+//! Restoring a backup creates a new single-node broker group.
 
 mod create;
 mod manifest;
@@ -43,16 +47,16 @@ Examples:
   raftmq backup restore /backups --data-dir ./restored
   raftmq backup restore /backups --data-dir ./restored --until 2026-01-31T10:00:00Z
 
-A backup holds a whole broker group. The second one in the same place copies only what is new. What is restored is
-a new broker group with one node, to which others are added: docs/backup.md.";
+A backup contains a whole broker group. Later backups in the same location are incremental. A
+restore creates a new broker group with one node, to which you add the others: see docs/backup.md.";
 
-/// Back up a broker group while it serves, and restore it.
+/// Back up a running broker group, and verify or restore backups.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct BackupArgs {
     #[command(subcommand)]
     verb: Verb,
-    /// Maximum bytes a second to copy; 0 is no limit
+    /// Maximum copy rate, in bytes per second; 0 means no limit
     #[arg(long, global = true, default_value_t = 0, value_name = "BYTES", help_heading = COMMON)]
     bytes_per_second: u64,
     #[command(flatten)]
@@ -61,45 +65,48 @@ pub struct BackupArgs {
     output: OutputArgs,
 }
 
-/// Where backups lie.
+/// The location of the backups.
 #[derive(Args)]
 struct BackupLocation {
-    /// Where the backups are: a directory, or a URL such as s3://bucket/folder
+    /// Backup location: a directory, or a URL such as s3://bucket/folder
     place: String,
 }
 
 #[derive(Args)]
 struct Choice {
-    /// The backup [default: the newest]
+    /// Name of the backup, as shown by `backup list` [default: the newest]
     #[arg(long, value_name = "NAME")]
     backup: Option<String>,
 }
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Copy the broker group at --admin; a follower does it, if one answers there
+    /// Back up the broker group at --admin, reading from a follower if one is reachable there
     Create {
         #[command(flatten)]
         at: BackupLocation,
-        /// Leave out old messages in tiered storage: a restored broker group then needs the objects of this one
+        /// Omit old messages that are in tiered storage; a restored broker group then depends on
+        /// the original group's objects
         #[arg(long)]
         skip_tiered: bool,
     },
-    /// Show all backups, the oldest first
+    /// List all backups, oldest first
     List {
         #[command(flatten)]
         at: BackupLocation,
     },
-    /// Check a backup: read all of it, and rebuild its state in a temporary directory
+    /// Verify a backup by reading all of it and rebuilding its state in a temporary directory
     Verify {
         #[command(flatten)]
         at: BackupLocation,
         #[command(flatten)]
         choice: Choice,
-        /// Directory with room for twice the state store [default: the system's temporary directory]
+        /// Working directory; needs free space for twice the state store [default: the system's
+        /// temporary directory]
         #[arg(long, value_name = "DIRECTORY")]
         scratch: Option<PathBuf>,
-        /// For a backup made with --skip-tiered: check that old messages are in this tier_to [default: only count their objects]
+        /// For a backup made with --skip-tiered: check that the old messages exist in this tiered
+        /// storage (tier_to) [default: only count their objects]
         #[arg(long, value_name = "PLACE")]
         tier_to: Option<String>,
     },
@@ -109,23 +116,24 @@ enum Verb {
         at: BackupLocation,
         #[command(flatten)]
         choice: Choice,
-        /// Data directory of the node; created if it is missing
+        /// Data directory of the new node; created if it is missing
         #[arg(long, value_name = "DIRECTORY")]
         data_dir: PathBuf,
-        /// The broker group as it was at this time [default: as in the backup]
+        /// Restore the broker group to this point in time [default: the end of the backup]
         #[arg(long, value_parser = quantity::time, value_name = "TIME")]
         until: Option<SystemTime>,
-        /// The tier_to of the backed-up group: also restore what the backup lacks from there, including later messages
+        /// Tiered storage (tier_to) of the backed-up broker group; data that the backup lacks is
+        /// restored from there, including later messages
         #[arg(long, value_name = "PLACE")]
         tier_to: Option<String>,
-        /// Restore a damaged backup without the log entries that cannot be read
+        /// Restore a corrupt backup, skipping the log entries that cannot be read
         #[arg(long)]
         accept_damage: bool,
     },
 }
 
 impl BackupArgs {
-    /// Whether it asks a broker for something.
+    /// Returns whether the subcommand connects to a broker.
     pub fn connects(&self) -> bool {
         matches!(self.verb, Verb::Create { .. })
     }
@@ -139,7 +147,7 @@ pub async fn run(args: BackupArgs) -> Result<(), Failure> {
             let store = Store::open(&at.place)?;
             let made = create::create(&args.admin.admin(), &store, skip_tiered, meter).await?;
             output.print(&BackupView::from(made), |view| {
-                format!("{}: everything up to entry {}", view.name, view.last_index)
+                format!("{}: backed up everything up to entry {}", view.name, view.last_index)
             })
         }
         Verb::List { at } => {
@@ -181,9 +189,10 @@ pub async fn run(args: BackupArgs) -> Result<(), Failure> {
             output.print(&RestoredView::new(&backups, &report, Some(data_dir)), |view| {
                 let directory = view.data_dir.as_deref().unwrap_or_default();
                 format!(
-                    "{}{directory} shows the broker group as it was at {}\n\
-                     Start a node there with its usual configuration: it begins a new broker group, and `raftmq cluster \
-                     add-node` brings others.\n  raftmq broker --data-dir {}",
+                    "{}{directory} contains the broker group as it was at {}\n\
+                     Start a node on this directory with its usual configuration. It forms a new \
+                     broker group; add the other nodes with `raftmq cluster add-node`.\n  \
+                     raftmq broker --data-dir {}",
                     view.missing.text(),
                     view.last_written,
                     names::quoted(directory)
@@ -193,7 +202,8 @@ pub async fn run(args: BackupArgs) -> Result<(), Failure> {
     }
 }
 
-/// Adds the newest backup of the group with this id in `place` to `recovery`. Returns its size in bytes.
+/// Adds the newest backup of a broker group in `place` to `recovery`, and returns its size in
+/// bytes.
 pub(super) async fn add_newest(
     recovery: &mut Recovery,
     place: &str,
@@ -217,21 +227,21 @@ pub(super) async fn add_newest(
     Ok(plan.bytes())
 }
 
-/// A copy that fell behind its rate may exceed it to make up for at most this much time.
+/// The maximum backlog, in time, that a throttled copy may make up for by exceeding its rate limit.
 const CATCH_UP: Duration = Duration::from_secs(1);
-/// How often the rate of a long transfer is shown.
+/// The interval at which the rate of a long transfer is refreshed.
 const RATE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Shows how far a copy is, and holds it back to a rate.
+/// Reports the progress of a copy and enforces its rate limit.
 pub struct Meter {
     output: OutputArgs,
     progress: Progress,
     total_bytes: u64,
     bytes: u64,
-    /// Bytes a second of the last transfer to or from where the backups lie.
+    /// The rate of the latest transfer to or from the backup store, in bytes per second.
     rate: u64,
     bytes_per_second: u64,
-    /// When the bytes copied so far were due at this rate.
+    /// The earliest time at which the rate limit allows the bytes copied so far.
     due: Instant,
 }
 
@@ -247,7 +257,7 @@ impl Meter {
         self.progress = Progress::new(self.output, total_bytes);
     }
 
-    /// Counts bytes as done, without holding the copy back.
+    /// Counts bytes as done without throttling.
     fn pass(&mut self, bytes: u64) {
         self.bytes += bytes;
         let text = self.text();
@@ -259,14 +269,15 @@ impl Meter {
         format!("{so_far} of about {total}, {rate}/s")
     }
 
-    /// Waits for `transfer`, which reads or writes a file of `store`, and shows its rate: it may take minutes.
+    /// Awaits `transfer`, which reads or writes a file in `store`, and keeps showing its rate,
+    /// because it can take minutes.
     async fn watch<T>(&mut self, store: &Store, transfer: impl Future<Output = T>) -> T {
         let (begun, before) = (Instant::now(), store.moved_bytes());
         let mut transfer = pin!(transfer);
         loop {
             let done = tokio::time::timeout(RATE_INTERVAL, &mut transfer).await;
             let moved = store.moved_bytes() - before;
-            // Content that is already stored is not transferred, and says nothing about the rate.
+            // Deduplicated content is not transferred, so it must not affect the rate.
             if moved > 0 {
                 self.rate = (moved as f64 / begun.elapsed().as_secs_f64()) as u64;
             }
@@ -285,7 +296,8 @@ impl Meter {
         }
     }
 
-    /// How long to wait after a part that has to take this long. Only [`CATCH_UP`] of a pause is made up for.
+    /// Returns how long to sleep after a chunk that takes `takes` at the rate limit. Idle time
+    /// earns at most [`CATCH_UP`] of credit.
     fn wait(&mut self, takes: Duration, now: Instant) -> Duration {
         self.due = self.due.max(now.checked_sub(CATCH_UP).unwrap_or(now)) + takes;
         self.due.saturating_duration_since(now)
@@ -302,10 +314,10 @@ struct BackupView {
     broker_group_id: String,
     node_id: u64,
     begun: String,
-    /// When the last command in it was written.
+    /// The time at which the backup's last command was written.
     last_written: String,
     last_index: u64,
-    /// Of all its files. Other backups may have most of them, too.
+    /// The total size of the backup's files, most of which may be shared with other backups.
     bytes: u64,
 }
 
@@ -352,7 +364,7 @@ impl RestoredView {
 struct VerifiedView {
     #[serde(flatten)]
     restored: RestoredView,
-    /// Objects of tiered storage with old messages, which the backup needs and does not contain.
+    /// The number of tiered storage objects that the backup depends on but does not contain.
     tiered_objects: usize,
     unchecked_objects: usize,
 }
@@ -361,9 +373,10 @@ impl VerifiedView {
     fn text(&self) -> String {
         let objects = match (self.tiered_objects, self.unchecked_objects) {
             (0, _) => String::new(),
-            (count, 0) => format!("\nAll {count} objects with its old messages are there."),
+            (count, 0) => format!("\nAll {count} objects with its old messages are present."),
             (_, count) => format!(
-                "\nIts old messages are stored in {count} objects of tiered storage, which were not checked: add --tier-to PLACE."
+                "\nIts old messages are stored in {count} objects of tiered storage, which were \
+                 not checked: add --tier-to PLACE."
             ),
         };
         let RestoredView { backup, last_index, .. } = &self.restored;
@@ -406,7 +419,7 @@ mod tests {
         let [second, hour] = [1, 3600].map(Duration::from_secs);
         let begun = meter.due;
         assert_eq!(meter.wait(second, begun), second);
-        // Meanwhile, files of earlier backups were checked.
+        // An hour passes without copying, for example while files of earlier backups are checked.
         let later = begun + hour;
         assert_eq!(meter.wait(second, later), Duration::ZERO);
         assert_eq!(meter.wait(second, later), second);

@@ -1,4 +1,4 @@
-//! Shows what a producer has put into a message.
+//! Formats the producer-supplied content of a message for text and JSON output.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ impl ContentView {
     }
 }
 
-/// A body as text where it is text, else as hexadecimal digits.
+/// A message body: text if it is valid UTF-8, otherwise hexadecimal.
 #[derive(Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BodyView {
@@ -51,14 +51,14 @@ impl BodyView {
         }
     }
 
-    /// At most a few lines on a terminal, indented but for the first one.
+    /// Returns the start of the body for display on a terminal, with continuation lines indented.
     pub fn excerpt(&self) -> String {
         const CHARACTERS_MAX: usize = 400;
         let text = match self {
             BodyView::Body(text) => text,
             BodyView::BodyHex(digits) => &format!("(binary) {digits}"),
         };
-        // Control characters could make a terminal do anything.
+        // Replace control characters, so that a body cannot inject terminal escape sequences.
         let shown = text
             .chars()
             .take(CHARACTERS_MAX)

@@ -1,4 +1,4 @@
-//! `raftmq broker`.
+//! `raftmq broker`: runs one node of a broker group.
 
 use std::sync::Arc;
 
@@ -18,18 +18,18 @@ use crate::recorder;
 use crate::stop;
 
 const AFTER_HELP: &str = "\
-A broker group of three, on each machine with its own node_id, client_advertise and data_dir:
+For a three-node broker group, give each machine a different node_id, client_advertise and data_dir:
   raftmq broker --node-id 1 --client-listen 0.0.0.0:8081 --client-advertise broker-1:8081 \\
     --peer-listen 0.0.0.0:8082 --name-servers namesrv-1:8081,namesrv-2:8081 \\
     --members 1=broker-1:8082,2=broker-2:8082,3=broker-3:8082
 
-Every key is a flag, an environment variable, and a line of the file, with _ for -:
+Every setting is available as a flag, an environment variable and a config file key (with _ for -):
   RAFTMQ_NODE_ID=1 raftmq broker --config broker.toml
-Flags win over variables, variables over the file. See the result with --print-config.";
+Flags override variables, which override the file. Show the result with --print-config.";
 
 /// Run one node of a broker group.
 ///
-/// SIGTERM hands leadership to another node before the process ends.
+/// On SIGTERM, a leader transfers its leadership to another node before it exits.
 #[derive(Args)]
 #[command(after_long_help = AFTER_HELP)]
 pub struct BrokerArgs {
@@ -48,19 +48,19 @@ pub async fn run(args: BrokerArgs) -> Result<(), Failure> {
         return output::print(&broker_to_file(&config)?);
     }
     for port in config.open_ports() {
-        tracing::warn!("{port}; see `raftmq init-security --help`");
+        tracing::warn!(risk = %port, "a port is not secured; see `raftmq init-security --help`");
     }
     let mut stop = std::pin::pin!(stop::requested()?);
     config.descriptors = raise_limit(1);
     config.settings = Some(Arc::new(Running::new(keys, &variables, from, &config)));
     let name = config.broker_name();
-    // After a kill, nothing else in the log shows that this is another process.
-    tracing::info!(version = env!("CARGO_PKG_VERSION"), "{name} starts");
+    // After a kill, this is the only log line that shows that a new process has started.
+    tracing::info!(version = env!("CARGO_PKG_VERSION"), broker = %name, "starting the broker");
     let starting = Broker::start(config, recorder::install()?);
     let broker = tokio::select! {
         started = starting => started
-            .map_err(|error| Failure::failed(format!("could not start {name}: {error}")))?,
-        // It may be waiting for another node that has what its own disk has lost.
+            .map_err(|error| Failure::failed(format!("failed to start {name}: {error}")))?,
+        // Startup can block while the node waits for a peer to supply data that its disk has lost.
         () = &mut stop => return Ok(()),
     };
     tokio::select! {
@@ -74,7 +74,7 @@ pub async fn run(args: BrokerArgs) -> Result<(), Failure> {
                 Err(Failure::usage(why))
             }
             RaftEnd::Failed(why) => {
-                raftmq_broker::end_process(&format!("{name} ended: {why}"))
+                raftmq_broker::end_process(&format!("{name} failed: {why}"))
             }
         },
     }

@@ -1,4 +1,4 @@
-//! `raftmq chaos`: hands over to the `chaos` binary, which is installed beside this one.
+//! `raftmq chaos`: executes the `chaos` binary, which is installed next to `raftmq`.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -9,11 +9,11 @@ use clap::Args;
 
 use crate::exit::Failure;
 
-/// Run failure drills against a cluster of real processes (`raftmq chaos --help` tells more).
+/// Run fault injection tests against a cluster of real processes (see `raftmq chaos --help`).
 #[derive(Args)]
 #[command(disable_help_flag = true)]
 pub struct ChaosArgs {
-    /// Arguments for `chaos`
+    /// Arguments passed to the `chaos` binary
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "ARGUMENTS")]
     arguments: Vec<OsString>,
 }
@@ -22,10 +22,10 @@ pub fn run(args: ChaosArgs) -> Result<(), Failure> {
     let own = std::env::current_exe()?;
     let beside = own.with_file_name("chaos");
     let program = if beside.exists() { beside } else { PathBuf::from("chaos") };
-    // Returns only when it could not be started.
+    // `exec` returns only on failure.
     let error = Command::new(&program).args(args.arguments).env("RAFTMQ_BIN", own).exec();
     Err(Failure::failed(format!(
-        "could not start {}: {error}; build it with: cargo build --release -p raftmq-chaos-tests",
+        "failed to start {}: {error}; build it with: cargo build --release -p raftmq-chaos-tests",
         program.display()
     )))
 }

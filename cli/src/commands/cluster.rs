@@ -1,4 +1,5 @@
-//! `raftmq cluster`.
+//! `raftmq cluster`: shows the status of broker groups, changes their membership, and recovers from
+//! data loss.
 
 mod drain_group;
 mod losses;
@@ -43,24 +44,25 @@ use crate::quantity;
 
 const AFTER_HELP: &str = "\
 Examples:
-  raftmq cluster status                   who leads, who lags, what is wrong
-  raftmq cluster transfer-leader --to 2   before work on the leader's machine
-  raftmq cluster drain-node 2             before node 2 is stopped
-  raftmq cluster add-node broker-4:8082   a node that runs with an empty disk
+  raftmq cluster status                   show leaders, replication lag and problems
+  raftmq cluster transfer-leader --to 2   before maintenance on the leader's machine
+  raftmq cluster drain-node 2             before stopping node 2
+  raftmq cluster add-node broker-4:8082   add a running node that has an empty disk
   raftmq cluster replace-node 2 broker-4:8082
   raftmq cluster remove-node 4
-  raftmq cluster drain-group broker-c     before it is removed
+  raftmq cluster drain-group broker-c     before removing the broker group
   raftmq cluster snapshot --admin 127.0.0.1:8283
-  raftmq cluster recover --data-dir ./data/node-1   the majority is gone for good";
+  raftmq cluster recover --data-dir ./data/node-1   after permanent loss of the quorum";
 
-/// Between two questions how far a change of members is.
+/// The interval between progress polls during a membership change or a drain.
 const ASK_INTERVAL: Duration = Duration::from_millis(500);
-/// Between two requests to let a node stop. Each holds for 15 s.
+/// The interval at which `drain-node` renews the leader's permission to stop, which lasts 15 s.
 const RENEW_INTERVAL: Duration = Duration::from_secs(4);
-/// How long a change of members may go without an answer: an election, or a leader that restarts.
+/// The longest time that a membership change or a drain tolerates an unavailable leader, for
+/// example during an election or a restart.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// Show the nodes of a cluster; add, remove, replace and drain them.
+/// Show cluster status, and add, remove, replace or drain nodes.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct ClusterArgs {
@@ -74,75 +76,84 @@ pub struct ClusterArgs {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Show every node of every broker group, and the changes that a group has missed
+    /// Show every node of every broker group, and any metadata that a broker group is missing
     Status,
-    /// Hand leadership to another node
+    /// Transfer leadership of a broker group to another node
     TransferLeader {
-        /// The node to lead [default: the most up-to-date follower]
+        /// Node that becomes the leader [default: the most up-to-date follower]
         #[arg(long, value_name = "NODE ID")]
         to: Option<u64>,
-        /// Do nothing unless this node leads
+        /// Transfer leadership only if this node is the current leader
         #[arg(long, value_name = "NODE ID")]
         from: Option<u64>,
     },
-    /// Prepare to stop a node: hand leadership over, and move clients to the other nodes
+    /// Prepare to stop a node: transfer its leadership and move its clients to the other nodes
     ///
-    /// The broker group can spare one node at a time, while all others are ready. End the node's process within 15 s: after that,
-    /// clients come back, and another node may stop. There is nothing to undo.
+    /// Only one node of a broker group can be drained at a time, and all others must be ready. Stop
+    /// the process within 15 s after the command returns. After that the drain expires: clients
+    /// return, and another node can be drained. There is nothing to undo.
     DrainNode {
-        /// The node that is to stop
+        /// Node to drain
         #[arg(env = "RAFTMQ_NODE_ID")]
         node_id: u64,
-        /// Give up if the broker group cannot spare the node within this time
+        /// Fail if the node cannot be stopped safely within this time
         #[arg(long, default_value = "4m", value_parser = quantity::duration, value_name = "DURATION")]
         wait: Duration,
-        /// Then wait for clients to fetch routes without the node. They do every 30 s
+        /// Time to wait for clients to fetch routes without the drained node; they refresh routes
+        /// every 30 s
         #[arg(long, default_value = "35s", value_parser = quantity::duration, value_name = "DURATION")]
         wait_for_clients: Duration,
     },
-    /// Add a node, and wait until it has copied everything and votes
+    /// Add a node, and wait until it has caught up and become a voter
     ///
-    /// Start the node first, with an empty data directory, a node id that no other node has or had, and the
-    /// group's nodes in `members`. If this command is interrupted, the group continues the change.
+    /// Start the node first, with an empty data directory, a node id that has never been used, and
+    /// the broker group's nodes in `members`. If this command is interrupted, the broker group
+    /// completes the change anyway.
     AddNode {
-        /// host:port of the new node's peer port
+        /// Peer address of the new node, as host:port
         peer_address: String,
     },
-    /// Remove a node, and wait until it is gone
+    /// Remove a node, and wait until it is no longer a member
     ///
-    /// Refused if the others would lack a majority. A leader hands over first. Then end the node's process:
-    /// until then, it passes on the requests of clients that still connect to it. Needs --broker-group if the cluster has
-    /// several.
+    /// The request is rejected if the remaining nodes would lack a quorum. A leader transfers its
+    /// leadership first. Stop the node's process afterwards; until then, it forwards the requests
+    /// of clients that still connect to it. Requires --broker-group if the cluster has several
+    /// broker groups.
     RemoveNode {
-        /// The node to remove
+        /// Node to remove
         node_id: u64,
     },
-    /// Replace a node, dead or alive, with a new one
+    /// Replace a running or failed node with a new one
     ///
-    /// Start the new node first, as for add-node. The old one leaves as soon as the new one has copied everything.
+    /// Start the new node first, as described for add-node. The old node is removed as soon as the
+    /// new one has caught up.
     ReplaceNode {
-        /// The node to remove
+        /// Node to replace
         node_id: u64,
-        /// host:port of the new node's peer port
+        /// Peer address of the new node, as host:port
         peer_address: String,
     },
-    /// Empty a broker group before you remove it, and wait until it is empty
+    /// Drain a broker group before removing it, and wait until it is empty
     ///
-    /// Producers go to the other groups, no send fails, and messages of one message group in topics of type fifo keep their
-    /// order. If this command is interrupted, producers stay away; run it again to continue.
+    /// Producers switch to the other broker groups without failed sends, and FIFO topics keep the
+    /// order within each message group. If this command is interrupted, the broker group keeps
+    /// draining; run the command again to resume.
     DrainGroup(drain_group::DrainGroupArgs),
-    /// Build a snapshot on the first node that answers at --admin
+    /// Build a snapshot on the first reachable node in --admin
     Snapshot,
-    /// Make a new broker group from a surviving node, when the majority is permanently lost
+    /// Create a new broker group from surviving nodes after the quorum is permanently lost
     ///
-    /// Merges the data directories of stopped nodes, a backup and the object store, and takes each log entry from any of them
-    /// that has it intact. Without --execute it changes nothing, and reports what is missing.
+    /// Merges the data directories of stopped nodes, a backup and the object store, taking each log
+    /// entry from any source that has it intact. Without --execute, the command changes nothing and
+    /// only reports missing data.
     Recover(recover::RecoverArgs),
-    /// List the log entries of which no copy exists, and the messages whose loss was accepted
+    /// List log entries that have no intact copy, and messages whose loss was accepted
     Losses,
-    /// Remove the messages of such entries, so that consumers, retention, tiered storage and backups continue
+    /// Remove the messages of lost log entries, so that consumers, retention, tiered storage and
+    /// backups can continue
     ///
-    /// This cannot be undone. The leader rejects entries of which a copy may exist, for example on a member that is down.
+    /// This cannot be undone. The leader rejects the request if a copy of an entry may still exist,
+    /// for example on a member that is down.
     AcceptLoss(losses::AcceptLossArgs),
 }
 
@@ -168,7 +179,7 @@ pub async fn run(args: ClusterArgs) -> Result<(), Failure> {
         Verb::DrainNode { node_id, wait, wait_for_clients } => {
             drain_node(&admin, output, node_id, wait, wait_for_clients).await?;
             output.print(&json!({ "drained_node_id": node_id }), |_| {
-                format!("the broker group can spare node {node_id}")
+                format!("node {node_id} is drained and can be stopped")
             })
         }
         Verb::AddNode { peer_address } => {
@@ -179,13 +190,13 @@ pub async fn run(args: ClusterArgs) -> Result<(), Failure> {
         Verb::ReplaceNode { node_id: old, peer_address } => {
             let node_id = add(&admin, output, peer_address, old).await?;
             let changed = json!({ "added_node_id": node_id, "removed_node_id": old });
-            output.print(&changed, |_| format!("node {node_id} has taken the place of node {old}"))
+            output.print(&changed, |_| format!("node {node_id} has replaced node {old}"))
         }
         Verb::RemoveNode { node_id } => {
             remove(&admin, output, node_id).await?;
             let removed = json!({ "added_node_id": null, "removed_node_id": node_id });
             output.print(&removed, |_| {
-                format!("node {node_id} is no longer a member: end its process")
+                format!("node {node_id} is no longer a member: stop its process")
             })
         }
         Verb::DrainGroup(args) => drain_group::run(args, &admin, output).await,
@@ -194,7 +205,7 @@ pub async fn run(args: ClusterArgs) -> Result<(), Failure> {
             let built = admin.call(request, AdminClient::trigger_snapshot).await?;
             let index = built.snapshot_index;
             output.print(&json!({ "snapshot_index": index }), |_| {
-                format!("the snapshot holds everything up to log index {index}")
+                format!("built a snapshot up to log index {index}")
             })
         }
         Verb::Recover(args) => Box::pin(recover::run(args, output)).await,
@@ -203,7 +214,8 @@ pub async fn run(args: ClusterArgs) -> Result<(), Failure> {
     }
 }
 
-/// Hands leadership over, and waits until the group can spare a node and routes have left it out for `wait_for_clients`.
+/// Transfers leadership away from a node, then waits until it can stop safely and has been absent
+/// from routes for `wait_for_clients`.
 async fn drain_node(
     admin: &Admin,
     output: OutputArgs,
@@ -213,10 +225,12 @@ async fn drain_node(
 ) -> Result<(), Failure> {
     let begun = Instant::now();
     let mut led = begun;
-    // When the leader first and last let the node stop, without a gap in which routes may have had it.
+    // The first and the latest time at which the leader permitted the stop. The pair is reset after
+    // a gap in which the node may have returned to the routes.
     let mut allowed: Option<(Instant, Instant)> = None;
     let holds = |(_, last): &(Instant, Instant)| last.elapsed() < 3 * RENEW_INTERVAL;
-    // While clients move, one bad answer does not end the command, even if `wait` is over.
+    // While the permission is still valid, a single failed request does not fail the command, even
+    // after `wait` has elapsed.
     let is_late = |allowed: Option<(Instant, Instant)>| {
         begun.elapsed() >= wait && !allowed.as_ref().is_some_and(holds)
     };
@@ -226,7 +240,8 @@ async fn drain_node(
         let asked = admin.call(request, AdminClient::cluster_status).await;
         let broker_group = match asked {
             Ok(broker_group) => broker_group,
-            // The node may only be overloaded, and still lead. One that is silent for longer hangs, or has not started.
+            // The node may just be overloaded and still be the leader. If it stays unreachable for
+            // longer, it is hung or has not started.
             Err(error) if may_pass(&error) && led.elapsed() < SILENCE_MAX && !is_late(allowed) => {
                 progress.show(0, &error.to_string());
                 tokio::time::sleep(ASK_INTERVAL).await;
@@ -243,7 +258,8 @@ async fn drain_node(
         if leader_id.is_some() {
             led = Instant::now();
         }
-        // The leader decides: two nodes that ask at the same moment both find the others ready.
+        // The leader must arbitrate, because two concurrent drains would each see the other nodes
+        // as ready.
         let may_stop = missing.is_empty() && is_voter(&broker_group, node_id);
         if (may_stop || leader_id == Some(node_id)) && broker_group.members.len() > 1 {
             let request =
@@ -255,22 +271,25 @@ async fn drain_node(
             let since = allowed.filter(holds).map_or_else(Instant::now, |(since, _)| since);
             allowed = Some((since, Instant::now()));
             let left = wait_for_clients.saturating_sub(since.elapsed());
-            // Routes have only voters, and an only node has nobody to take its clients.
+            // Routes list only voters, and the clients of a single-node group have nowhere to move.
             if left.is_zero() || !may_stop || broker_group.members.len() == 1 {
                 return Ok(());
             }
-            progress.show(since.elapsed().as_secs(), "clients move to the other nodes");
-            // A leader may hand over before a heartbeat has told the next one to leave it out.
+            progress.show(since.elapsed().as_secs(), "waiting for clients to move to the other nodes");
+            // Renew quickly after a transfer: the new leader may not have received the heartbeat
+            // that removes this node from the routes.
             let pause = if leader_id == Some(node_id) { ASK_INTERVAL } else { RENEW_INTERVAL };
             tokio::time::sleep(left.min(pause)).await;
             continue;
         }
         let missing = missing.join(", ");
-        // Without a leader for so long, the group serves nobody, whether this node runs or not.
+        // A group that has been leaderless this long is unavailable with or without this node, so
+        // waiting longer does not help.
         if is_late(allowed) || led.elapsed() >= SILENCE_MAX {
-            let text = format!("the broker group cannot spare node {node_id}: {missing}");
+            let text = format!("node {node_id} cannot be stopped safely: {missing}");
             return Err(Failure::new(Exit::Unavailable, text).hint(
-                "bring the others back first. One that is gone for good: raftmq cluster remove-node, or replace-node",
+                "restore the other nodes first. For a permanently lost node, run raftmq cluster \
+                 remove-node or replace-node",
             ));
         }
         progress.show(0, &missing);
@@ -278,20 +297,21 @@ async fn drain_node(
     }
 }
 
-/// Whether a node is a voter. Without its status, it counts as one.
+/// Returns whether a node is a voter. A node whose status is unknown counts as a voter.
 fn is_voter(broker_group: &ClusterStatusResponse, node_id: u64) -> bool {
     let own = statuses(broker_group).find(|status| status.node_id == node_id);
     own.is_none_or(|own| own.membership == "voter")
 }
 
-/// Why the group cannot spare a node: what is wrong with each of the others.
+/// Returns the reasons why a node cannot stop safely: one for each other member that is unreachable
+/// or not ready.
 fn missing_without(broker_group: &ClusterStatusResponse, node_id: u64) -> Vec<String> {
     if !is_voter(broker_group, node_id) {
         return Vec::new();
     }
     let others = broker_group.members.iter().filter(|member| member.node_id != node_id);
     let missing = others.filter_map(|member| match &member.status {
-        None => Some(format!("node {} does not answer", member.node_id)),
+        None => Some(format!("node {} is unreachable", member.node_id)),
         Some(status) if status.not_ready.is_empty() => None,
         Some(status) => {
             Some(format!("node {} is not ready ({})", member.node_id, status.not_ready))
@@ -300,7 +320,7 @@ fn missing_without(broker_group: &ClusterStatusResponse, node_id: u64) -> Vec<St
     missing.collect()
 }
 
-/// Adds a node and waits until it votes; returns its id.
+/// Adds a node, waits until it is a voter, and returns its id.
 async fn add(
     admin: &Admin,
     output: OutputArgs,
@@ -317,7 +337,7 @@ async fn add(
             Ok(added) => {
                 answered = Some(Instant::now());
                 let lag_percent = 100 * added.lag_entries / added.log_entries.max(1);
-                let text = format!("node {} lacks {} entries", added.node_id, added.lag_entries);
+                let text = format!("node {} is {} entries behind", added.node_id, added.lag_entries);
                 progress.show(100_u64.saturating_sub(lag_percent), &text);
             }
             Err(error) => wait_out(error, &mut answered)?,
@@ -327,12 +347,13 @@ async fn add(
     }
 }
 
-/// Removes a node and waits until it is gone.
+/// Removes a node and waits until it is no longer a member.
 async fn remove(admin: &Admin, output: OutputArgs, node_id: u64) -> Result<(), Failure> {
-    // While its group elects a leader, or when the first node at --admin is down, another group would answer.
+    // Without an explicit broker group, the request could reach the wrong one during an election,
+    // or when the first node in `--admin` is down.
     if admin.broker_group().is_none() && !admin.broker_groups().await.is_empty() {
         return Err(Failure::usage(format!(
-            "several broker groups may have a node {node_id}: name the group with --broker-group"
+            "several broker groups may have a node {node_id}; select one with --broker-group"
         )));
     }
     let request = RemoveNodeRequest { node_id };
@@ -347,12 +368,12 @@ async fn remove(admin: &Admin, output: OutputArgs, node_id: u64) -> Result<(), F
             }
             Err(error) => wait_out(error, &mut answered)?,
         }
-        progress.show(0, &format!("node {node_id} hands over"));
+        progress.show(0, &format!("waiting for node {node_id} to leave"));
         tokio::time::sleep(ASK_INTERVAL).await;
     }
 }
 
-/// Whether the same call may succeed later.
+/// Returns whether a retry of the failed request may succeed.
 fn may_pass(error: &AdminError) -> bool {
     match error {
         AdminError::Unreachable(_) | AdminError::Unserved(_) | AdminError::Unknown { .. } => true,
@@ -361,10 +382,13 @@ fn may_pass(error: &AdminError) -> bool {
     }
 }
 
-/// A leader may end in the middle of a change, which the next one then finishes.
+/// Returns `Ok` if the caller should retry after `error`.
+///
+/// A leader can fail in the middle of a change, which its successor then completes. Once the change
+/// may have started, transient errors are therefore tolerated for `SILENCE_MAX`.
 fn wait_out(error: AdminError, answered: &mut Option<Instant>) -> Result<(), Failure> {
     if matches!(error, AdminError::Unknown { .. }) {
-        // It may have begun.
+        // The outcome is unknown, so the change may have started.
         answered.get_or_insert_with(Instant::now);
     }
     if may_pass(&error) && answered.is_some_and(|answered| answered.elapsed() < SILENCE_MAX) {
@@ -373,8 +397,8 @@ fn wait_out(error: AdminError, answered: &mut Option<Instant>) -> Result<(), Fai
     Err(error.into())
 }
 
-/// One answer for each group that any of the addresses belongs to: that of the node which reaches
-/// most members.
+/// Queries every admin address and returns one status per broker group, taken from the node that
+/// reaches the most members.
 pub async fn status(admin: &Admin) -> Result<Vec<ClusterStatusResponse>, Failure> {
     let ask = |address: &String| {
         let node = Admin::new(vec![address.clone()]);
@@ -400,7 +424,8 @@ pub async fn status(admin: &Admin) -> Result<Vec<ClusterStatusResponse>, Failure
     }
 }
 
-/// The answer for each group of the node which reaches most members. Two groups may have the same name by mistake.
+/// Keeps, for each broker group, the status from the node that reaches the most members. Groups
+/// that share a name by mistake are kept apart by their ids.
 fn by_broker_group(answers: Vec<ClusterStatusResponse>) -> Vec<ClusterStatusResponse> {
     let reached = |status: &ClusterStatusResponse| {
         status.members.iter().filter(|member| member.unreachable.is_empty()).count()
@@ -413,7 +438,8 @@ fn by_broker_group(answers: Vec<ClusterStatusResponse>) -> Vec<ClusterStatusResp
         }
     }
     let mut broker_groups = Vec::from_iter(broker_groups.into_values());
-    // A node that belongs to none yet comes first, and says less than those of the group that it is to join.
+    // A node that has not joined yet reports group id 0 and sorts first. Prefer the more complete
+    // status of the group that it is about to join.
     broker_groups.dedup_by(|next, known| {
         let joins =
             known.group_id == 0 && (&known.cluster, &known.group) == (&next.cluster, &next.group);
@@ -425,7 +451,8 @@ fn by_broker_group(answers: Vec<ClusterStatusResponse>) -> Vec<ClusterStatusResp
     broker_groups
 }
 
-/// The same with all other broker groups that name servers know, and what they know of each group.
+/// Returns the status of every reachable broker group, including groups known only through name
+/// servers, and the name servers' list of broker groups.
 pub async fn of_all(
     admin: &Admin,
 ) -> Result<(Vec<ClusterStatusResponse>, Vec<BrokerGroup>), Failure> {
@@ -438,14 +465,14 @@ pub async fn of_all(
         let broker_group = admin.of_broker_group(name.as_str());
         let status = broker_group.call(request, AdminClient::cluster_status).await;
         status.inspect_err(|error| {
-            warn!(broker_group = name, %error, "the output lacks this broker group");
+            warn!(broker_group = name, %error, "failed to query a broker group; omitting it");
         })
     });
     broker_groups.extend(join_all(others).await.into_iter().flatten());
     Ok((broker_groups, listed))
 }
 
-/// All broker groups, each with what it lacks.
+/// Returns a view of every selected broker group, including the metadata that it is missing.
 async fn whole_cluster(admin: &Admin) -> Result<Vec<BrokerGroupView>, Failure> {
     let (broker_groups, listed) = of_all(admin).await?;
     let is_asked = |broker_group: &ClusterStatusResponse| {
@@ -454,8 +481,8 @@ async fn whole_cluster(admin: &Admin) -> Result<Vec<BrokerGroupView>, Failure> {
     let mut broker_groups: Vec<_> =
         broker_groups.into_iter().filter(is_asked).map(BrokerGroupView::from).collect();
     if let (Some(name), []) = (admin.broker_group(), &broker_groups[..]) {
-        let text = format!("no broker group {name} answers, or name servers do not know it");
-        return Err(Failure::new(Exit::NotFound, text).hint("list all: `raftmq cluster status`"));
+        let text = format!("broker group {name} is unreachable or unknown to the name servers");
+        return Err(Failure::new(Exit::NotFound, text).hint("list all broker groups with `raftmq cluster status`"));
     }
     for broker_group in &mut broker_groups {
         broker_group.is_draining =
@@ -469,7 +496,8 @@ async fn whole_cluster(admin: &Admin) -> Result<Vec<BrokerGroupView>, Failure> {
     Ok(broker_groups)
 }
 
-/// Notes which topics and consumer groups others have, as far as groups answer.
+/// Records, for each reachable broker group, the topics and consumer groups that it lacks but other
+/// broker groups have.
 async fn note_missing(admin: &Admin, broker_groups: &mut [BrokerGroupView]) {
     let request = ListTopicsRequest::default();
     let topics = admin.each(request, AdminClient::list_topics).await;
@@ -496,7 +524,8 @@ async fn note_missing(admin: &Admin, broker_groups: &mut [BrokerGroupView]) {
     }
 }
 
-/// What the leader says of itself; `None`: no node that answers leads, or too few others do.
+/// Returns the leader's status, or `None` if no reachable node is the leader or a quorum is
+/// unreachable.
 pub fn leader(broker_group: &ClusterStatusResponse) -> Option<&NodeStatusResponse> {
     if !has_majority(broker_group) {
         return None;
@@ -504,31 +533,31 @@ pub fn leader(broker_group: &ClusterStatusResponse) -> Option<&NodeStatusRespons
     statuses(broker_group).filter(|status| status.role == "leader").max_by_key(|status| status.term)
 }
 
-/// Whether enough nodes answer to elect a leader.
+/// Returns whether enough nodes are reachable to elect a leader.
 fn has_majority(broker_group: &ClusterStatusResponse) -> bool {
     statuses(broker_group).count() * 2 > broker_group.voter_count as usize
 }
 
-/// What each node that answers says of itself.
+/// Returns the self-reported status of each reachable node.
 pub fn statuses(broker_group: &ClusterStatusResponse) -> impl Iterator<Item = &NodeStatusResponse> {
     broker_group.members.iter().filter_map(|member| member.status.as_ref())
 }
 
-/// Says that a group has no leader, and which of its nodes are missing.
+/// Returns a sentence that describes a leaderless broker group and names its unreachable nodes.
 pub fn without_leader(broker_group: &ClusterStatusResponse) -> String {
     let missing = broker_group.members.iter().filter(|member| !member.unreachable.is_empty());
     let missing: Vec<_> = missing.map(|member| member.node_id.to_string()).collect();
     let name = &broker_group.group;
     let why = match (missing.is_empty(), has_majority(broker_group)) {
         (true, _) => {
-            return format!("broker group {name} has no leader, though all its nodes answer");
+            return format!("broker group {name} has no leader, although all its nodes are reachable");
         }
         (false, true) => "the others have not elected one yet, which takes two seconds".to_owned(),
         (false, false) => format!("a majority of {} voters is needed", broker_group.voter_count),
     };
     let silent = match &*missing {
-        [one] => format!("node {one} does not answer"),
-        all => format!("nodes {} do not answer", all.join(", ")),
+        [one] => format!("node {one} is unreachable"),
+        all => format!("nodes {} are unreachable", all.join(", ")),
     };
     format!("broker group {name} has no leader: {silent}, and {why}")
 }
@@ -538,17 +567,18 @@ struct BrokerGroupView {
     cluster: String,
     #[serde(rename = "group")]
     name: String,
-    /// Empty: the node that answered belongs to none.
+    /// The broker group id in hexadecimal, or empty if the responding node has not joined a group.
     #[serde(rename = "group_id")]
     id: String,
     voter_count: u32,
-    /// The lowest one of its members.
+    /// The lowest feature level among the members.
     feature_level: u32,
-    /// 0: none of the members that answer knows one, or too few answer.
+    /// The leader's node id, or 0 if no reachable member knows a leader or a quorum is unreachable.
     leader_id: u64,
-    /// Producers are to send to other groups.
+    /// Whether producers are being directed to other broker groups.
     is_draining: bool,
-    /// Topics and consumer groups that other groups have. It takes them over when it can.
+    /// Topics and consumer groups that only other broker groups have. This group copies them as
+    /// soon as it can.
     missing: Vec<String>,
     members: Vec<MemberView>,
 }
@@ -557,13 +587,13 @@ struct BrokerGroupView {
 struct MemberView {
     node_id: u64,
     broker_name: String,
-    /// leader, follower, learner, candidate, or unreachable.
+    /// One of `leader`, `follower`, `learner`, `candidate` or `unreachable`.
     role: String,
-    /// voter, learner or none.
+    /// One of `voter`, `learner` or `none`.
     membership: String,
-    /// Whether it is being removed.
+    /// Whether the node is being removed.
     leaving: bool,
-    /// The node that leaves when this one has caught up. 0: none.
+    /// The node that is removed once this member has caught up, or 0 if there is none.
     replaces_node_id: u64,
     term: u64,
     last_log_index: u64,
@@ -573,7 +603,7 @@ struct MemberView {
     state_hash: String,
     flush: String,
     log_bytes: u64,
-    /// Of the disk with the node's data; 0: not known.
+    /// Free space on the node's data disk, or 0 if unknown.
     disk_free_bytes: u64,
     disk_total_bytes: u64,
     snapshot_index: u64,
@@ -582,16 +612,18 @@ struct MemberView {
     peer_address: String,
     version: String,
     feature_level: u32,
-    /// Bytes of a snapshot or of old entries that have arrived; how many there are, 0 when none are fetched.
+    /// Bytes of a snapshot or of old entries received so far, out of `fetch_total_bytes` (0 when no
+    /// transfer is in progress).
     fetched_bytes: u64,
     fetch_total_bytes: u64,
-    /// Empty while all is well.
+    /// A description of the node's problems, or empty if it is healthy.
     trouble: String,
 }
 
 impl From<ClusterStatusResponse> for BrokerGroupView {
     fn from(status: ClusterStatusResponse) -> Self {
-        // A leader that no majority answers cannot do anything. Of two opinions the one of the higher term is newer.
+        // A leader without a reachable quorum cannot make progress. If nodes disagree about the
+        // leader, the one with the higher term is more recent.
         let has_majority = has_majority(&status);
         let leader_id = statuses(&status)
             .filter(|status| has_majority && status.leader_id != 0)
@@ -625,7 +657,7 @@ impl From<MemberStatus> for MemberView {
         let reserve = member.disk_reserve_bytes;
         if status.disk_total_bytes > 0 && status.disk_free_bytes < reserve {
             let text = format!(
-                "disk nearly full, less than {} free: a leader refuses messages",
+                "disk nearly full, less than {} free: the leader rejects sends",
                 output::bytes(reserve)
             );
             add_trouble(&mut status.trouble, text);
@@ -665,7 +697,7 @@ impl MemberView {
         self.role != "unreachable"
     }
 
-    /// Such as `1.2 GiB (12%)`.
+    /// Formats the free disk space, for example `1.2 GiB (12%)`.
     fn disk_free(&self) -> String {
         match (self.disk_free_bytes * 100).checked_div(self.disk_total_bytes) {
             Some(percent) => format!("{} ({percent}%)", output::bytes(self.disk_free_bytes)),
@@ -674,7 +706,7 @@ impl MemberView {
     }
 }
 
-/// Puts it before what is known already.
+/// Prepends `text` to a node's list of problems.
 fn add_trouble(trouble: &mut String, text: String) {
     *trouble = match trouble.is_empty() {
         true => text,
@@ -682,8 +714,8 @@ fn add_trouble(trouble: &mut String, text: String) {
     };
 }
 
-/// Two nodes that have applied the same entries must have the same state. When they have not, this
-/// is the most important thing there is to say.
+/// Flags members whose state hashes differ at the same applied index. Divergence is the most
+/// serious problem, so it is listed first.
 fn mark_divergence(members: &mut [MemberView]) {
     let mut hashes: BTreeMap<u64, String> = BTreeMap::new();
     for member in members.iter_mut().filter(|member| member.answered()) {
@@ -741,7 +773,7 @@ fn broker_group_text(broker_group: &BrokerGroupView) -> String {
             member.trouble.clone(),
         ]);
     }
-    let draining = if broker_group.is_draining { ", is being drained" } else { "" };
+    let draining = if broker_group.is_draining { ", draining" } else { "" };
     let missing = match broker_group.missing.is_empty() {
         true => String::new(),
         false => format!("lacks {}\n", broker_group.missing.join(", ")),
@@ -755,7 +787,7 @@ fn broker_group_text(broker_group: &BrokerGroupView) -> String {
     )
 }
 
-/// What the group has, and which nodes keep it from the next level.
+/// Describes the broker group's feature level and names the nodes that block the next level.
 fn feature_level(broker_group: &BrokerGroupView) -> String {
     let levels = broker_group.members.iter().map(|member| member.feature_level);
     let next = levels.filter(|level| *level > broker_group.feature_level).min().unwrap_or(0);
@@ -763,7 +795,7 @@ fn feature_level(broker_group: &BrokerGroupView) -> String {
     let behind: Vec<_> = behind.map(|member| member.node_id.to_string()).collect();
     let wait = match behind.is_empty() {
         true => String::new(),
-        false => format!(" ({next} as soon as node {} has it)", behind.join(", ")),
+        false => format!(" ({next} as soon as node {} supports it)", behind.join(", ")),
     };
     format!("feature level {}{wait}", broker_group.feature_level)
 }
@@ -810,7 +842,7 @@ mod tests {
             members: (1..=count).map(|node_id| member(node_id, 10, 7)).collect(),
             ..Default::default()
         };
-        // The first one has not joined yet.
+        // The first node has not joined a group yet.
         let broker_groups =
             by_broker_group(vec![answer(0, 1), answer(5, 2), answer(5, 3), answer(6, 1)]);
         let broker_groups = broker_groups.iter().map(|it| (it.group_id, it.members.len()));
@@ -827,9 +859,9 @@ mod tests {
         let broker_group =
             |members| ClusterStatusResponse { members, voter_count: 3, ..Default::default() };
         let told = without_leader(&broker_group(vec![gone(1), member(2, 10, 7), member(3, 10, 7)]));
-        assert!(told.contains("node 1 does not answer, and the others have not elected one yet"));
+        assert!(told.contains("node 1 is unreachable, and the others have not elected one yet"));
         let told = without_leader(&broker_group(vec![gone(1), gone(2), member(3, 10, 7)]));
-        assert!(told.ends_with("nodes 1, 2 do not answer, and a majority of 3 voters is needed"));
+        assert!(told.ends_with("nodes 1, 2 are unreachable, and a majority of 3 voters is needed"));
     }
 
     #[test]
@@ -846,7 +878,7 @@ mod tests {
             member.status.as_mut().unwrap().feature_level = 2;
         }
         let text = levels(&members);
-        assert!(text.contains("feature level 1 (2 as soon as node 3 has it)\n"), "{text}");
+        assert!(text.contains("feature level 1 (2 as soon as node 3 supports it)\n"), "{text}");
     }
 
     #[test]
@@ -854,14 +886,14 @@ mod tests {
         let broker_group = |members| ClusterStatusResponse { members, ..Default::default() };
         let mut members = vec![member(1, 10, 7), member(2, 10, 7), member(3, 10, 7)];
         assert!(missing_without(&broker_group(members.clone()), 1).is_empty());
-        assert!(missing_without(&broker_group(members[..1].to_vec()), 1).is_empty(), "it is alone");
+        assert!(missing_without(&broker_group(members[..1].to_vec()), 1).is_empty(), "the only node can stop");
 
         members[1].status = None;
         members[2].status.as_mut().unwrap().not_ready = "it lags".to_owned();
-        let missing = ["node 2 does not answer", "node 3 is not ready (it lags)"];
+        let missing = ["node 2 is unreachable", "node 3 is not ready (it lags)"];
         assert_eq!(missing_without(&broker_group(members.clone()), 1), missing);
         members[0].status.as_mut().unwrap().membership = "none".to_owned();
-        assert!(missing_without(&broker_group(members), 1).is_empty(), "it was removed");
+        assert!(missing_without(&broker_group(members), 1).is_empty(), "a removed node can stop");
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! `raftmq config`.
+//! `raftmq config`: shows the effective settings of running brokers, and changes some of them at
+//! run time.
 
 use std::collections::BTreeMap;
 
@@ -24,15 +25,15 @@ use crate::output::Table;
 
 const AFTER_HELP: &str = "\
 Examples:
-  raftmq config show                            each setting of each broker, and where it comes from
+  raftmq config show                            show every broker's settings and their sources
   raftmq config set log_level debug --node 2    until node 2 restarts
   raftmq config set log_level info,raftmq_raft_store=debug
   raftmq config set transfer_bytes_per_second 10000000
 
-Topics and consumer groups have settings of their own: see `raftmq topic update --help` and
-`raftmq group update --help`. Servers read changed certificates by themselves.";
+Topics and consumer groups have separate settings: see `raftmq topic update --help` and
+`raftmq group update --help`. Servers reload changed certificates automatically.";
 
-/// Show the settings of running brokers, and change some until they restart.
+/// Show the settings of running brokers, and change some of them until the next restart.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct ConfigArgs {
@@ -48,19 +49,21 @@ pub struct ConfigArgs {
 enum Verb {
     /// Show the effective settings of each node, their sources, and what a restart would change
     ///
-    /// Assumes that a restart uses the same flags and environment variables, and the current configuration file.
+    /// Assumes that a restart uses the same flags and environment variables, and the current
+    /// configuration file.
     Show {
-        /// Only this node
+        /// Show only this node
         #[arg(long, value_name = "NODE ID")]
         node: Option<u64>,
     },
-    /// Change a setting until the node restarts
+    /// Change a setting at run time, until the node restarts
     Set {
-        /// log_level or transfer_bytes_per_second
+        /// Setting to change: log_level or transfer_bytes_per_second
         key: String,
-        /// A log level: error, warn, info, debug or trace; after it others for parts of the program
+        /// New value; log_level takes error, warn, info, debug or trace, optionally followed by
+        /// per-module levels such as ,raftmq_raft_store=debug
         value: String,
-        /// Only on this node [default: on all]
+        /// Change the setting only on this node [default: all nodes]
         #[arg(long, value_name = "NODE ID")]
         node: Option<u64>,
     },
@@ -78,12 +81,13 @@ pub async fn run(args: ConfigArgs) -> Result<(), Failure> {
             let mut nodes = Vec::new();
             for MemberStatus { node_id, unreachable, .. } in members(&admin, node).await? {
                 if !unreachable.is_empty() {
-                    let text = format!("node {node_id} does not answer: {unreachable}");
+                    let text = format!("node {node_id} is unreachable: {unreachable}");
                     let failure = Failure::new(Exit::Unavailable, text);
                     return Err(match nodes.is_empty() {
                         true => failure,
                         false => failure.hint(
-                            "nodes that answer have the new value: run the command again when all do",
+                            "the reachable nodes have the new value; run the command again when \
+                             all nodes are reachable",
                         ),
                     });
                 }
@@ -97,7 +101,8 @@ pub async fn run(args: ConfigArgs) -> Result<(), Failure> {
     }
 }
 
-/// The nodes of the group that answers, or one of them; those that do not answer come last.
+/// Returns the members of the responding broker group, or just the node `only`. Unreachable members
+/// come last.
 async fn members(admin: &Admin, only: Option<u64>) -> Result<Vec<MemberStatus>, Failure> {
     let request = ClusterStatusRequest {};
     let status = admin.call(request, AdminClient::cluster_status).await?;
@@ -115,7 +120,7 @@ async fn members(admin: &Admin, only: Option<u64>) -> Result<Vec<MemberStatus>, 
 
 async fn settings(admin: &Admin, member: &MemberStatus) -> NodeView {
     let node_id = member.node_id;
-    let silent = |why: String| format!("node {node_id} does not answer: {why}");
+    let silent = |why: String| format!("node {node_id} is unreachable: {why}");
     let answer = match member.unreachable.is_empty() {
         true => {
             let request = ListSettingsRequest { node_id };
@@ -126,7 +131,7 @@ async fn settings(admin: &Admin, member: &MemberStatus) -> NodeView {
     };
     let (settings, problem) = match answer {
         Ok(ListSettingsResponse { settings, restart_problem }) => {
-            let problem = format!("node {node_id} would not start again: {restart_problem}");
+            let problem = format!("node {node_id} would fail to restart: {restart_problem}");
             (settings, Some(problem).filter(|_| !restart_problem.is_empty()))
         }
         Err(problem) => (Vec::new(), Some(problem)),
@@ -139,7 +144,7 @@ async fn settings(admin: &Admin, member: &MemberStatus) -> NodeView {
 struct NodeView {
     node_id: u64,
     settings: Vec<SettingView>,
-    /// Why it does not answer, or would not start again.
+    /// The reason why the node is unreachable or would fail to restart.
     #[serde(skip_serializing_if = "Option::is_none")]
     problem: Option<String>,
 }
@@ -148,9 +153,9 @@ struct NodeView {
 struct SettingView {
     key: String,
     value: String,
-    /// default, file, variable, flag or run time.
+    /// One of `default`, `file`, `variable`, `flag` or `run time`.
     source: &'static str,
-    /// Absent: the same.
+    /// The value after a restart, or `None` if it would not change.
     #[serde(skip_serializing_if = "Option::is_none")]
     after_restart: Option<String>,
 }
@@ -169,7 +174,7 @@ impl From<Setting> for SettingView {
     }
 }
 
-/// Nodes that agree on a setting share a line.
+/// Formats the settings as a table in which nodes with the same value share a row.
 fn list_text(nodes: &[NodeView]) -> String {
     let mut settings: BTreeMap<&SettingView, Vec<String>> = BTreeMap::new();
     for node in nodes {

@@ -1,4 +1,4 @@
-//! `raftmq dev`: everything in one process on one machine.
+//! `raftmq dev`: runs a name server and a broker group in a single process.
 
 use std::fs;
 use std::io;
@@ -25,18 +25,19 @@ use crate::stop;
 
 const HOST: &str = "127.0.0.1";
 
-/// The port at which the clients of most other programs expect a name server, and those of its brokers.
+/// The default client port of the name server. With this port, remoting clients are served on
+/// RocketMQ's standard ports, 9876 and 10911.
 const PORT_DEFAULT: u16 = 8081;
 const CLASSIC_NAME_SERVER: u16 = 9876;
 const CLASSIC_BROKER: u16 = 10_911;
 
 const AFTER_HELP: &str = "\
 Ports, with --port 8081:
-  8081               clients: give this one to your program
-  8080               metrics and probes of the name server
-  8181, 8281, 8381   clients, node 1, 2, 3; the next three ports of each are
-                     for its peers, for operators (--admin), for browsers and metrics
-  9876               RocketMQ 4 clients; with another --port, they use that one
+  8081               client endpoint; configure your application with this port
+  8080               metrics and health probes of the name server
+  8181, 8281, 8381   client ports of nodes 1, 2 and 3; each is followed by the node's
+                     peer port, admin port (--admin) and HTTP port (console and metrics)
+  9876               RocketMQ 4 clients; with a different --port, they use that port instead
 
 Ctrl-C shuts down gracefully; a restart with the same --data-dir keeps all data.";
 
@@ -48,7 +49,7 @@ pub struct DevArgs {
     #[arg(long, default_value = "./data", value_name = "DIR")]
     data_dir: PathBuf,
 
-    /// Brokers in the broker group; 1, 3 or 5 make sense
+    /// Number of brokers in the broker group, typically 1, 3 or 5
     #[arg(long, default_value_t = 3, value_name = "COUNT",
           value_parser = clap::value_parser!(u64).range(1..=9))]
     nodes: u64,
@@ -58,12 +59,12 @@ pub struct DevArgs {
           value_parser = clap::value_parser!(u16).range(2..=64_000))]
     port: u16,
 
-    /// Create topics that do not exist when they are first used
+    /// Create unknown topics automatically on first use
     #[arg(long, default_value_t = true, value_name = "BOOL", num_args = 0..=1,
           require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
     auto_create_topics: bool,
 
-    /// Create consumer groups that do not exist when they are first used
+    /// Create unknown consumer groups automatically on first use
     #[arg(long, default_value_t = true, value_name = "BOOL", num_args = 0..=1,
           require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
     auto_create_groups: bool,
@@ -88,7 +89,7 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
         let metrics = metrics.clone();
         async move {
             Broker::start(config, metrics).await.map_err(|error| {
-                Failure::failed(format!("could not start node {node_id}: {error}"))
+                Failure::failed(format!("failed to start node {node_id}: {error}"))
             })
         }
     };
@@ -101,13 +102,15 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
         () = stop => Ok(()),
         ended = serve(&args, &name_server, &brokers) => ended,
     };
-    // All at once: a leader that hands over to a node which is stopping too loses nothing.
+    // Stop all brokers concurrently. A leadership transfer to a node that is also stopping loses no
+    // data.
     join_all(brokers.into_iter().map(Broker::stop)).await;
     name_server.shutdown().await;
     ended
 }
 
-/// Says hello once clients find a leader, then waits for a node that stops on its own.
+/// Prints the startup banner once clients can find a leader, then exits the process if a node
+/// fails.
 async fn serve(
     args: &DevArgs,
     name_server: &NameServer,
@@ -123,33 +126,35 @@ async fn serve(
     tokio::select! {
         greeted = greeted => greeted,
         (error, index, _) = failed => {
-            raftmq_broker::end_process(&format!("node {} ended: {error}", index + 1))
+            raftmq_broker::end_process(&format!("node {} failed: {error}", index + 1))
         }
     }
 }
 
-/// Makes the directory; refuses one that was made with another number of nodes, as the group
-/// remembers its members.
+/// Creates the data directories. Rejects a directory created for a different number of nodes,
+/// because the broker group persists its membership.
 fn prepare(data_dir: &Path, nodes: u64) -> Result<(), Failure> {
     let unusable = |error: io::Error| {
-        Failure::failed(format!("could not use {}: {error}", data_dir.display()))
+        Failure::failed(format!("failed to prepare {}: {error}", data_dir.display()))
     };
     fs::create_dir_all(data_dir).map_err(unusable)?;
     let mut found: u64 = 0;
     for entry in fs::read_dir(data_dir).map_err(unusable)? {
         let name = entry.map_err(unusable)?.file_name();
         let number = name.to_str().and_then(|name| name.strip_prefix("node-")?.parse().ok());
-        // Not how many there are: a node may have lost its disk.
+        // Use the highest node id, not the directory count, because a node may have lost its disk.
         found = found.max(number.unwrap_or(0));
     }
     if found != 0 && found != nodes {
-        let message = format!("{} has directories for {found} nodes", data_dir.display());
+        let message = format!("{} was created for {found} nodes", data_dir.display());
         let hint = format!(
-            "use --nodes {found}, or another --data-dir. If node-{nodes} was lost, create it as an empty directory"
+            "use --nodes {found} or a different --data-dir. If node-{nodes} was lost, create it as \
+             an empty directory"
         );
         return Err(Failure::usage(message).hint(hint));
     }
-    // All before the first node starts, so that the next start finds the same number even if this one is interrupted.
+    // Create every directory before the first node starts, so that the next run finds the same node
+    // count even if this run is interrupted.
     for node_id in 1..=nodes {
         fs::create_dir_all(directory(data_dir, node_id)).map_err(unusable)?;
     }
@@ -164,7 +169,7 @@ fn node(args: &DevArgs, node_id: u64) -> Config {
     let port = |node_id: u64| args.port + 100 * node_id as u16;
     let member = |node_id| Member { node_id, peer_address: address(port(node_id) + 1) };
     let client = port(node_id);
-    // Three ports, and three below them.
+    // Each node uses three remoting ports, plus three VIP channel ports below them.
     let remoting = match args.port {
         PORT_DEFAULT => CLASSIC_BROKER + 10 * (node_id as u16 - 1),
         _ => client + 10,
@@ -194,7 +199,7 @@ fn greeting(args: &DevArgs) -> String {
         1 => "1 node".to_owned(),
         nodes => format!("{nodes} nodes"),
     };
-    // The defaults of the commands fit the default port.
+    // With the default port, the suggested commands need no address flags.
     let (admin, endpoint) = match args.port {
         PORT_DEFAULT => (String::new(), String::new()),
         port => (format!(" --admin {HOST}:{}", port + 102), format!(" --endpoint {HOST}:{port}")),
@@ -211,7 +216,7 @@ Next, in another terminal:
   raftmq topic create demo{admin}
   raftmq message send demo 'hello'{endpoint}
 
-Ctrl-C stops it; everything is kept.
+Press Ctrl-C to stop; all data is kept.
 ",
         data_dir = args.data_dir.display(),
         port = args.port,

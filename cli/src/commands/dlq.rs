@@ -1,4 +1,5 @@
-//! `raftmq dlq`: messages that consumer groups gave up on.
+//! `raftmq dlq`: inspects, redrives and purges dead letters, the messages that have exhausted a
+//! consumer group's delivery attempts.
 
 mod peek;
 mod sweep;
@@ -25,11 +26,11 @@ const AFTER_HELP: &str = "\
 Examples:
   raftmq dlq list
   raftmq dlq peek readers --count 3
-  raftmq dlq redrive readers                      how many would go back
+  raftmq dlq redrive readers                      dry run: count the messages to send back
   raftmq dlq redrive readers --rate 100/s --execute
   raftmq dlq purge readers --topic orders --filter 'stale' --execute
 
-Consumers receive dead letters like other messages, from the topic %DLQ%<group>.";
+Consumers can receive dead letters like any other message, from the topic %DLQ%<group>.";
 
 /// Show dead letters, send them back to their topics, or delete them.
 #[derive(Args)]
@@ -45,13 +46,14 @@ pub struct DlqArgs {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// List the groups that have dead letters
+    /// List the consumer groups that have dead letters
     List,
-    /// Show dead letters of a group
+    /// Show the dead letters of a consumer group
     Peek(peek::PeekArgs),
-    /// Send dead letters back to their topics, as new messages for all groups; changes nothing without --execute
+    /// Send dead letters back to their original topics, as new messages that every consumer group
+    /// receives; a dry run without --execute
     Redrive(sweep::SweepArgs),
-    /// Delete dead letters permanently; changes nothing without --execute
+    /// Delete dead letters permanently; a dry run without --execute
     Purge(sweep::SweepArgs),
 }
 
@@ -71,14 +73,15 @@ pub async fn run(args: DlqArgs) -> Result<(), Failure> {
     }
 }
 
-/// Fails if no broker group knows this consumer group. A group that never had dead letters has no topic for them either.
+/// Fails if no broker group knows the consumer group. A missing dead-letter topic does not prove
+/// that, because the topic is created with the first dead letter.
 async fn check_group(admin: &Admin, group: &str) -> Result<(), AdminError> {
     let request =
         DeadLettersRequest { group: group.to_owned(), dry_run: true, ..Default::default() };
     admin.anywhere(request, AdminClient::purge_dead_letters).await.map(drop)
 }
 
-/// What each consumer group has in all broker groups.
+/// Merges each consumer group's dead-letter queues across broker groups.
 fn merge(queues: impl Iterator<Item = DeadLetterQueueStatus>) -> Vec<DeadLetterQueueStatus> {
     let mut merged = BTreeMap::<String, DeadLetterQueueStatus>::new();
     for queue in queues {

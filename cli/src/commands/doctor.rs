@@ -1,4 +1,8 @@
-//! `raftmq doctor`: looks at a cluster as a client does, and says what is wrong.
+//! `raftmq doctor`: checks a cluster from a client's point of view and reports problems with their
+//! remedies.
+//!
+//! This module collects observations from endpoints, admin ports and advertised addresses. The
+//! `judge` module turns them into findings without any I/O.
 
 mod judge;
 mod outside;
@@ -32,27 +36,28 @@ use crate::exit::Failure;
 use crate::output::OutputArgs;
 use crate::quantity::now_ms;
 
-/// Longest wait for a connection and its first answer.
+/// The timeout for connecting to a server and receiving its first response.
 const ANSWER_LIMIT: Duration = Duration::from_secs(3);
 
 const AFTER_HELP: &str = "\
 Examples:
-  raftmq doctor                       on the machine of `raftmq dev`
+  raftmq doctor                       on the machine that runs `raftmq dev`
   raftmq doctor --endpoint namesrv-1:8081,namesrv-2:8081 --admin broker-1:8083,broker-2:8083
-  raftmq doctor --endpoint broker-1:8081 --topic orders      without name server and admin port
+  raftmq doctor --endpoint broker-1:8081 --topic orders      without a name server or admin port
 
-Run it where a client runs. Without an admin port it checks addresses, certificates and clocks,
-and says what it could not check.
-Exit code 1: something is wrong.";
+Run this command on a client's machine. Without an admin port, it checks only addresses,
+certificates and clocks, and lists the checks that it skipped.
+The exit code is 1 if a problem is found.";
 
-/// Check a cluster as clients on this machine see it, and say how to fix what is wrong.
+/// Check a cluster as clients on this machine see it, and suggest a fix for each problem.
 ///
-/// Connects to every address to which clients are sent, and looks at versions, clocks, settings, disks and
-/// certificates of all nodes.
+/// Connects to every address that brokers advertise to clients, and checks the versions, clocks,
+/// settings, disks and certificates of all nodes.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct DoctorArgs {
-    /// Check the addresses in the route of this topic; needed only when no name server and no admin port answers
+    /// Check the addresses in this topic's route; needed only if no name server or admin port is
+    /// reachable
     #[arg(long, value_name = "TOPIC")]
     topic: Option<String>,
     #[command(flatten)]
@@ -68,19 +73,19 @@ struct Report {
     findings: Vec<Finding>,
     endpoint_count: usize,
     address_count: usize,
-    /// Whose versions, clocks, settings and disks were compared.
+    /// The number of nodes whose versions, clocks, settings and disks were checked.
     node_count: usize,
     unchecked: Vec<Unchecked>,
 }
 
-/// Something that could not be checked from here, and how to let it be.
+/// A check that could not run from this machine (`what`), and the steps that enable it (`how`).
 #[derive(Serialize)]
 struct Unchecked {
     what: String,
     how: String,
 }
 
-/// An address to which clients are sent: (broker, address, whether it is for clients of RocketMQ 4).
+/// An address advertised to clients: (broker name, address, whether it serves remoting clients).
 type Target = (String, String, bool);
 
 pub async fn run(args: DoctorArgs) -> Result<(), Failure> {
@@ -110,7 +115,8 @@ fn text(report: &Report) -> String {
     }
     let Report { endpoint_count, address_count, node_count, unchecked, .. } = report;
     text.push_str(&format!(
-        "looked at {endpoint_count} endpoints, {address_count} addresses of brokers and {node_count} nodes\n"
+        "checked {endpoint_count} endpoints, {address_count} broker addresses and {node_count} \
+         nodes\n"
     ));
     for Unchecked { what, how } in unchecked {
         text.push_str(&format!("not checked: {what}\n  {how}\n"));
@@ -125,7 +131,8 @@ async fn gather(
 ) -> (Figures, Vec<Unchecked>) {
     let asked_ms = now_ms();
     let nodes = async {
-        // Nobody may answer: clients need not reach these ports, nor may every user look at nodes.
+        // A failure is expected here: clients need not reach admin ports, and not every user may
+        // read node status.
         match cluster::of_all(admin).await {
             Ok((broker_groups, _)) => (broker_groups, None, now_ms()),
             Err(failure) => (Vec::new(), Some(without_admin(&failure)), now_ms()),
@@ -146,7 +153,7 @@ async fn gather(
     let restart_problems = restart_problems(admin, &broker_groups).await;
     let mut unchecked = Vec::from_iter(unasked);
     let mut targets = advertised(&endpoints, &broker_groups);
-    // Otherwise a name server or an admin port has told all addresses.
+    // If the set is not empty, a name server or an admin port has already supplied every address.
     if targets.is_empty() {
         for broker in endpoints.iter().filter(|endpoint| matches!(endpoint.answer, Ok(None))) {
             unchecked.extend(outside::add_routes(&broker.address, topic, &mut targets).await);
@@ -172,18 +179,19 @@ async fn gather(
 }
 
 fn without_admin(failure: &Failure) -> Unchecked {
-    // The next line is a hint for commands that cannot do without.
+    // Drop the hint on the second line, which is meant for commands that require an admin port.
     let text = failure.to_string();
     let cause = text.lines().next().unwrap_or_default();
     Unchecked {
         what: format!("versions, settings, disks and replication of the nodes: {cause}"),
-        how: "name their admin ports with --admin, or run `raftmq doctor` on a broker's machine, too. With TLS it \
-              needs an operator's certificate, with users one who has Get on the cluster (docs/security.md)"
+        how: "pass their admin ports with --admin, or also run `raftmq doctor` on a broker's \
+              machine. With TLS this needs an admin certificate, and with authentication a user \
+              with Get permission on the cluster (docs/security.md)"
             .to_owned(),
     }
 }
 
-/// Where gRPC is answered by a server of which no admin port has told.
+/// Returns the reachable gRPC addresses of servers for which no admin port reported a status.
 fn without_status(figures: &Figures) -> BTreeSet<&str> {
     let endpoints = figures.endpoints.iter().filter(|endpoint| endpoint.answer.is_ok());
     let mut addresses = BTreeSet::from_iter(endpoints.map(|endpoint| endpoint.address.as_str()));
@@ -197,7 +205,7 @@ fn without_status(figures: &Figures) -> BTreeSet<&str> {
     addresses
 }
 
-/// Which nodes would not start again with their current configuration or certificates, and why.
+/// Describes each node that would fail to restart with its current configuration or certificates.
 async fn restart_problems(admin: &Admin, broker_groups: &[ClusterStatusResponse]) -> Vec<String> {
     let members = broker_groups.iter().flat_map(|broker_group| {
         let answering = broker_group.members.iter().filter(|member| member.unreachable.is_empty());
@@ -206,13 +214,13 @@ async fn restart_problems(admin: &Admin, broker_groups: &[ClusterStatusResponse]
     let problems = members.map(async |(admin, member)| {
         let request = ListSettingsRequest { node_id: member.node_id };
         let problem = admin.call(request, AdminClient::list_settings).await.ok()?.restart_problem;
-        let told = format!("{} would not start again: {problem}", member.broker_name);
+        let told = format!("{} would fail to restart: {problem}", member.broker_name);
         Some(told).filter(|_| !problem.is_empty())
     });
     join_all(problems).await.into_iter().flatten().collect()
 }
 
-/// Every address to which clients are sent.
+/// Returns every address that brokers advertise to clients.
 fn advertised(endpoints: &[Endpoint], broker_groups: &[ClusterStatusResponse]) -> BTreeSet<Target> {
     let routes = endpoints.iter().filter_map(|endpoint| endpoint.answer.as_ref().ok());
     let routed = routes.flatten().flatten().flat_map(|route| route.members.clone());
@@ -237,7 +245,7 @@ fn advertised(endpoints: &[Endpoint], broker_groups: &[ClusterStatusResponse]) -
     addresses
 }
 
-/// Whether somebody answers there.
+/// Checks whether a server responds at an advertised address.
 async fn knock((broker, address, is_classic): Target) -> Advertised {
     let answer = match is_classic {
         true => Box::pin(knock_classic(&address)).await,
@@ -246,19 +254,20 @@ async fn knock((broker, address, is_classic): Target) -> Advertised {
     Advertised { broker, address, is_classic, silent: answer.err() }
 }
 
-/// A connection alone says little: the kernel accepts it for a process that hangs.
+/// Sends a remoting request. Connecting is not enough, because the kernel accepts connections even
+/// for a hung process.
 async fn knock_classic(address: &str) -> Result<(), String> {
     let server = remoting::Cluster::new(address.to_owned());
-    // Every user may ask for the route of this topic.
+    // Every user is allowed to query the route of `TBW102`.
     match tokio::time::timeout(ANSWER_LIMIT, server.queues("TBW102")).await {
         Ok(Err(remoting::CallError::Broken { source, .. })) => Err(source.to_string()),
-        // A refusal is an answer.
+        // An error response also proves that the server is alive.
         Ok(_) => Ok(()),
-        Err(_) => Err(format!("no answer within {ANSWER_LIMIT:?}")),
+        Err(_) => Err(format!("no response within {ANSWER_LIMIT:?}")),
     }
 }
 
-/// Without the address, which stands beside it.
+/// Formats `error` without the address, which the finding already contains.
 fn cause(error: CallError) -> String {
     match error {
         CallError::Connect { cause, .. } => cause,

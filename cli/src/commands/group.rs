@@ -1,4 +1,4 @@
-//! `raftmq group`.
+//! `raftmq group`: manages consumer groups and their offsets.
 
 mod create;
 mod describe;
@@ -34,13 +34,13 @@ const AFTER_HELP: &str = "\
 Examples:
   raftmq group create readers --max-attempts 5 --backoff 1s,5s,30s
   raftmq group create billing --fifo --start last
-  raftmq group update readers --receive-rate 500   messages a second; 0 is no limit
+  raftmq group update readers --receive-rate 500   messages per second; 0 means no limit
   raftmq group update readers --max-attempts 5 --backoff 1s,10s,1m
-  raftmq group describe readers     its lag in each queue, and its clients
+  raftmq group describe readers     show its lag per queue and its clients
   raftmq group reset-offset readers --topic orders --to 2026-01-31T10:00:00Z
   raftmq group list --output json";
 
-/// Create, change, list and delete consumer groups; show their lag, reset their offsets.
+/// Create, update, list and delete consumer groups, show their lag, and reset their offsets.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct GroupArgs {
@@ -56,7 +56,7 @@ pub struct GroupArgs {
 enum Verb {
     /// Create a consumer group
     Create(create::CreateArgs),
-    /// Change a consumer group; settings that you omit keep their values
+    /// Update a consumer group; omitted settings keep their values
     #[command(group(
         ArgGroup::new("change")
             .args(["receive_rate", "max_attempts", "backoff", "lite_subscriptions"])
@@ -64,15 +64,18 @@ enum Verb {
             .multiple(true)
     ))]
     Update {
-        /// The consumer group
+        /// Consumer group to update
         name: String,
-        /// Receive rate limit of the whole group, in messages per second; 0 is no limit
+        /// Receive rate limit of the whole group, in messages per second; 0 means no limit
         #[arg(long, value_name = "COUNT")]
         receive_rate: Option<u32>,
-        /// Deliveries before a message goes to the topic %DLQ%<group>, 1 to 1000
+        /// Maximum delivery attempts before a message moves to the dead-letter topic %DLQ%<group>,
+        /// 1 to 1000
         #[arg(long, value_name = "COUNT")]
         max_attempts: Option<u32>,
-        /// Delay before each retry, as for create; default is that of the client API
+        /// Delay before each retry: a list such as 1s,5s,30s,
+        /// exponential:initial=5s,max=2h,multiplier=2, or the word default for the client API's
+        /// backoff
         #[arg(long, value_parser = create::changed_backoff, value_name = "DELAYS")]
         backoff: Option<Backoff>,
         /// Maximum lite topic subscriptions per client and topic, up to 100000
@@ -84,18 +87,19 @@ enum Verb {
         #[command(flatten)]
         read: ReadArgs,
     },
-    /// Show the lag of a group in each queue, and its clients
+    /// Show the lag of a consumer group in each queue, and its clients
     Describe {
-        /// The consumer group
+        /// Consumer group to describe
         name: String,
         #[command(flatten)]
         read: ReadArgs,
     },
-    /// Move the offsets of a group, to consume messages again or skip them; changes nothing without --execute
+    /// Reset the offsets of a consumer group to replay or skip messages; a dry run without
+    /// --execute
     ResetOffset(reset::ResetArgs),
     /// Delete a consumer group and its offsets
     Delete {
-        /// The consumer group
+        /// Consumer group to delete
         name: String,
     },
 }
@@ -116,7 +120,8 @@ pub async fn run(args: GroupArgs) -> Result<(), Failure> {
             output.print(&GroupView::from(group), |group| {
                 let (name, attempts) = (&group.name, group.max_attempts);
                 format!(
-                    "consumer group {name} now receives {}, each message {attempts} times at the most, backoff {}",
+                    "consumer group {name} now receives {}, with at most {attempts} attempts per \
+                     message, backoff {}",
                     messages_per_second(group.receive_rate_max),
                     group.backoff()
                 )
@@ -148,12 +153,12 @@ struct GroupView {
     name: String,
     max_attempts: u32,
     fifo: bool,
-    /// `first`, `last` or a time.
+    /// The start position: `first`, `last` or a timestamp.
     start: String,
-    /// Absent: what the client API says.
+    /// The retry backoff, or `None` if the client API's default applies.
     #[serde(skip_serializing_if = "Option::is_none")]
     backoff: Option<BackoffView>,
-    /// 0: no limit.
+    /// The receive rate limit in messages per second, or 0 for no limit.
     receive_rate_max: u32,
     lite_subscriptions_max: u32,
     lite_exclusive: bool,
@@ -186,7 +191,7 @@ impl GroupView {
     }
 }
 
-/// As it is written in options.
+/// Formats a start position in the syntax of `--start`.
 fn place(start: Start) -> String {
     match start.kind() {
         Kind::First => "first".to_owned(),

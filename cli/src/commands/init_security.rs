@@ -1,4 +1,5 @@
-//! `raftmq init-security`: everything that a cluster needs for TLS between its servers, and for users.
+//! `raftmq init-security`: generates the CA, the certificates and the first user that a cluster
+//! needs for mutual TLS and authentication.
 
 use std::fmt::Display;
 use std::fs;
@@ -22,27 +23,28 @@ use crate::output::OutputArgs;
 const AFTER_HELP: &str = "\
 Examples:
   raftmq init-security broker-1 broker-2 broker-3 namesrv-1
-  raftmq init-security broker-1,10.0.0.1,mq.example.com    clients know it by three names
+  raftmq init-security broker-1,10.0.0.1,mq.example.com    one server with three names
 
-Certificates are valid for a year. To renew them, run the same command again: the CA and the first user stay.
-Servers load new files within a minute, or at once after SIGHUP.
+Certificates are valid for one year. To renew them, run the same command again; the CA and the first
+user are kept. Servers reload changed files within a minute, or immediately after SIGHUP.
 
-Commands connect with TLS when these are set:
+Commands connect with TLS when these variables are set:
   export RAFTMQ_TLS_CA=security/ca.crt
   export RAFTMQ_TLS_CERTIFICATE=security/operator.crt RAFTMQ_TLS_KEY=security/operator.key";
 
-/// Files are called by the host of a server, and by these.
+/// File stems reserved for the CA and the operator. Server files are named after their host.
 const CA: &str = "ca";
 const OPERATOR: &str = "operator";
 
-/// Make a CA, certificates for all servers and operators, and the first user.
+/// Generate a CA, certificates for all servers and operators, and the first user.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct InitSecurityArgs {
-    /// Brokers and name servers: the host of each, and other names or addresses by which clients know it
+    /// One argument per broker or name server: its host name, then any other names or addresses
+    /// that clients use for it, separated by commas
     #[arg(required = true, value_name = "HOST,…")]
     servers: Vec<String>,
-    /// Where to write the files
+    /// Directory to write the files to
     #[arg(long, default_value = "./security", value_name = "DIR")]
     directory: PathBuf,
     #[command(flatten)]
@@ -52,7 +54,7 @@ pub struct InitSecurityArgs {
 #[derive(Serialize)]
 struct Written {
     directory: PathBuf,
-    /// Files are called by them.
+    /// The servers' host names, which are also the stems of their files.
     servers: Vec<String>,
 }
 
@@ -65,11 +67,11 @@ pub fn run(args: InitSecurityArgs) -> Result<(), Failure> {
         let names = Vec::from_iter(server.split(',').map(|name| name.trim().to_owned()));
         let name = names[0].clone();
         if name.is_empty() || name.contains('/') {
-            return Err(Failure::usage(format!("{server:?} begins with no host name")));
+            return Err(Failure::usage(format!("{server:?} does not start with a valid host name")));
         }
         if [CA, OPERATOR].contains(&&*name) {
-            let text = format!("{name}.crt is not for a server: begin with another name of {name}");
-            return Err(Failure::usage(text).hint(format!("such as {name}.example.com,{name}")));
+            let text = format!("the file name {name}.crt is reserved; list another name of {name} first");
+            return Err(Failure::usage(text).hint(format!("for example {name}.example.com,{name}")));
         }
         write_pair(&written.directory, &name, &authority.node(&names)?)?;
         written.servers.push(name);
@@ -82,12 +84,12 @@ pub fn run(args: InitSecurityArgs) -> Result<(), Failure> {
     output.print(&written, text)
 }
 
-/// That of an earlier call, or a new one. Its certificate is made again when it is missing.
+/// Loads the CA from an earlier run, or creates one. Reissues the CA certificate if it is missing.
 fn authority(directory: &Path) -> Result<Authority, Failure> {
     let (certificate, key) = (directory.join("ca.crt"), directory.join("ca.key"));
     let unusable = |why: &dyn Display| {
-        let text = format!("could not use the key of the CA, {}: {why}", key.display());
-        Failure::failed(text).hint("put it back, or choose another --directory for a new CA")
+        let text = format!("failed to use the CA key {}: {why}", key.display());
+        Failure::failed(text).hint("restore the key, or choose another --directory for a new CA")
     };
     let authority = match is_written(&key) || is_written(&certificate) {
         true => {
@@ -99,13 +101,14 @@ fn authority(directory: &Path) -> Result<Authority, Failure> {
     if !is_written(&certificate) {
         write_pair(directory, CA, &authority.own()?)?;
     } else if !authority.is_in(&fs::read_to_string(&certificate)?) {
-        // No server would accept the others.
-        return Err(unusable(&"ca.crt is for another key"));
+        // Servers that trust `ca.crt` would reject every certificate signed with this key.
+        return Err(unusable(&"ca.crt does not match the key"));
     }
     Ok(authority)
 }
 
-/// Whether a file is there and has content. On a full disk, or when the power fails, an empty one is left.
+/// Returns whether a file exists and is not empty. A full disk or a power failure can leave an
+/// empty file.
 fn is_written(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|file| file.len() > 0)
 }
@@ -115,7 +118,7 @@ fn write_pair(directory: &Path, name: &str, issued: &Issued) -> io::Result<()> {
     fs::write(directory.join(format!("{name}.crt")), &issued.certificate)
 }
 
-/// For the eyes of its owner.
+/// Writes a file that only its owner can read.
 fn write_secret(path: &Path, text: &str) -> io::Result<()> {
     let mut file =
         OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(path)?;
@@ -130,16 +133,16 @@ fn text(written: &Written) -> String {
             .map(|file| names::quoted(&path(file)).into_owned());
     format!(
         "\
-In {directory} are a CA, certificates for {servers} and for operators, and the first user.
-Keep ca.key secret: anybody who has it can make certificates that all servers accept.
+{directory} now contains a CA, certificates for {servers} and for operators, and the first user.
+Keep ca.key secret: it can issue certificates that all servers accept.
 
-Each broker gets its own two files, ca.crt and first-user, and these lines:
+Give each broker its certificate and key, ca.crt and first-user, and add these settings:
   tls_certificate = \"{name}.crt\"
   tls_key = \"{name}.key\"
   tls_ca = \"ca.crt\"
   require_auth = true
   first_user = \"@first-user\"
-Name servers get the first three. While they run, follow docs/security.md.
+Name servers need only the first three. To secure a running cluster, follow docs/security.md.
 
 Operators:
   export RAFTMQ_TLS_CA={ca}
@@ -147,7 +150,7 @@ Operators:
   export RAFTMQ_ACCESS_KEY=admin RAFTMQ_SECRET_KEY=$(cut -d: -f2 {first_user})
   raftmq user create shop
 
-Clients, with the key that this prints:
+Clients, with the secret key that the last command prints:
   Java     .setCredentialProvider(new StaticSessionCredentialsProvider(\"shop\", \"KEY\"))
   Go       &rmq.Config{{Credentials: &credentials.SessionCredentials{{AccessKey: \"shop\", AccessSecret: \"KEY\"}}}}
   Python   Producer(ClientConfiguration(endpoint, Credentials(\"shop\", \"KEY\")), tls_enable=True)
@@ -201,12 +204,12 @@ mod tests {
         remove("ca.crt");
         init().unwrap();
         assert!(read("ca.crt").contains("CERTIFICATE"));
-        // That of another cluster.
+        // Replace the CA key with the key of another cluster.
         fs::write(dir.path().join("ca.key"), Authority::new().unwrap().own().unwrap().key).unwrap();
         let before = all();
         assert!(init().is_err());
         assert_eq!(all(), before);
-        // Kept elsewhere: a new CA would be one that no server knows.
+        // A missing CA key may be stored elsewhere. No server would trust a new CA.
         remove("ca.key");
         assert!(init().is_err());
     }

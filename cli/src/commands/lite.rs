@@ -1,4 +1,4 @@
-//! `raftmq lite`.
+//! `raftmq lite`: lists lite topics, the named queues within a topic of type lite.
 
 use clap::Args;
 use clap::Subcommand;
@@ -20,10 +20,10 @@ use crate::output::Table;
 const AFTER_HELP: &str = "\
 Examples:
   raftmq topic create sessions --type lite
-  raftmq lite list sessions                    who is behind, and who subscribes
+  raftmq lite list sessions                    show lag and subscribers
   raftmq lite list sessions --from user-42 --limit 1";
 
-/// List the lite topics of a topic of type lite.
+/// List lite topics, the named queues within a topic of type lite.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct LiteArgs {
@@ -37,14 +37,14 @@ pub struct LiteArgs {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// List lite topics by name, with the lag and the subscribers of each group
+    /// List lite topics in name order, with the lag and the subscribers of each consumer group
     List {
-        /// The topic they belong to
+        /// Parent topic, of type lite
         topic: String,
-        /// Begin at this name, or the next one there is
+        /// Start at this name, or at the next name if it does not exist
         #[arg(long, default_value = "", value_name = "NAME", hide_default_value = true)]
         from: String,
-        /// At most this many, 1 to 1000
+        /// Maximum number of lite topics to list, 1 to 1000
         #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1000), value_name = "COUNT")]
         limit: u32,
         #[command(flatten)]
@@ -68,10 +68,10 @@ pub async fn run(args: LiteArgs) -> Result<(), Failure> {
 #[derive(Serialize)]
 struct PageView {
     topic: String,
-    /// Of all lite topics of the topic.
+    /// The number of lite topics across all pages.
     total_count: u64,
     lite_topics: Vec<LiteTopicView>,
-    /// The first one of the next page.
+    /// The first name on the next page, or empty on the last page.
     #[serde(skip_serializing_if = "String::is_empty")]
     next_name: String,
 }
@@ -93,7 +93,7 @@ struct GroupView {
     inflight_count: u64,
     lag_count: u64,
     subscriber_count: u64,
-    /// Some of them.
+    /// A sample of the subscribers' client ids.
     client_ids: Vec<String>,
 }
 
@@ -132,7 +132,7 @@ impl From<LiteTopic> for LiteTopicView {
 impl GroupView {
     fn clients(&self) -> String {
         match &*self.client_ids {
-            [] => "nobody".to_owned(),
+            [] => "none".to_owned(),
             [one] if self.subscriber_count == 1 => one.clone(),
             [one, ..] => format!("{one} and {} more", self.subscriber_count - 1),
         }
@@ -142,7 +142,7 @@ impl GroupView {
 fn text(page: &PageView) -> String {
     if page.lite_topics.is_empty() {
         return format!(
-            "no lite topics here; topic {} has {} in all",
+            "no lite topics in this range; topic {} has {} in total",
             page.topic, page.total_count
         );
     }
@@ -184,7 +184,7 @@ fn text(page: &PageView) -> String {
     }
     let more = match page.next_name.is_empty() {
         true => String::new(),
-        false => format!("\ngo on with --from {}", names::quoted(&page.next_name)),
+        false => format!("\ncontinue with --from {}", names::quoted(&page.next_name)),
     };
     format!(
         "{table}\n{} of {} lite topics of topic {}{more}",
@@ -221,9 +221,9 @@ mod tests {
         };
         let text = text(&PageView::new("sessions".to_owned(), listed));
         assert_eq!(text.matches("s1").count(), 1, "{text}");
-        assert!(text.contains("c1 and 1 more") && text.contains("nobody"), "{text}");
+        assert!(text.contains("c1 and 1 more") && text.contains("none"), "{text}");
         assert!(
-            text.ends_with("1 of 9 lite topics of topic sessions\ngo on with --from 's 2'"),
+            text.ends_with("1 of 9 lite topics of topic sessions\ncontinue with --from 's 2'"),
             "{text}"
         );
     }

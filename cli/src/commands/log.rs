@@ -1,4 +1,4 @@
-//! `raftmq log`: look into the commit log of a node that is down.
+//! `raftmq log`: inspects and verifies the commit log of a stopped node.
 
 use std::fs;
 use std::io;
@@ -25,11 +25,12 @@ Examples:
   raftmq log inspect --data-dir ./data/node-1 --output json | jq '.entries[-3:]'
   raftmq log verify --data-dir ./data/node-1
 
-Exit code 1: entries are damaged or missing. At the end of the last segment that is an unfinished
-write, which the node cuts off when it starts. Anything else it repairs from the other nodes of its
-group. The node must be down: while it runs, this is refused.";
+The exit code is 1 if entries are corrupt or missing. Corruption at the end of the last segment is
+a torn write, which the node truncates at startup. The node repairs any other corruption from the
+other nodes of its broker group. The command fails while the node is running.";
 
-/// What is printed at once: a log may have more entries than fit in memory.
+/// The size of the output buffer. Output is streamed, because a log can have more entries than fit
+/// in memory.
 const PART_BYTES: usize = 64 << 10;
 const JSON_BEGIN: &str = "{\"entries\":[";
 const HEADINGS: &str = "       INDEX    TERM  KIND            BYTES  CRC32C        OFFSET  FILE\n";
@@ -46,13 +47,13 @@ pub struct LogArgs {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// List every entry with its place and checksum; changes nothing
+    /// List every log entry with its file location and checksum; read-only
     Inspect {
         /// The node's data directory
         #[arg(long, value_name = "DIRECTORY")]
         data_dir: PathBuf,
     },
-    /// Check every entry against its checksum; changes nothing
+    /// Verify the checksum of every log entry; read-only
     Verify {
         /// The node's data directory
         #[arg(long, value_name = "DIRECTORY")]
@@ -147,20 +148,21 @@ pub fn run(args: LogArgs) -> Result<(), Failure> {
 
 fn read(data_dir: &Path, visit: impl FnMut(Inspected)) -> Result<Vec<DamageView>, Failure> {
     let unreadable = |error: io::Error| {
-        let text = format!("could not read the log in {}: {error}", data_dir.display());
+        let text = format!("failed to read the log in {}: {error}", data_dir.display());
         match error.kind() {
-            // `raftmq dev` has one directory with those of all nodes.
+            // A common mistake is to pass the directory of `raftmq dev`, which contains one
+            // directory per node.
             io::ErrorKind::NotFound => {
-                Failure::failed(text).hint("name the directory of one node, such as ./data/node-1")
+                Failure::failed(text).hint("pass the directory of one node, such as ./data/node-1")
             }
             _ => Failure::failed(text),
         }
     };
-    // A running node holds this lock. It is held here too, so that the node does not start meanwhile.
+    // A running node holds this lock. Holding it here keeps the node from starting during the scan.
     let lock = fs::File::open(data_dir.join("lock"));
     if lock.as_ref().is_ok_and(|lock| lock.try_lock_shared().is_err()) {
         let text = format!("a node is running in {}", data_dir.display());
-        return Err(Failure::new(Exit::Unavailable, text).hint("stop it first"));
+        return Err(Failure::new(Exit::Unavailable, text).hint("stop the node first"));
     }
     let damages = inspect::inspect(&data_dir.join("log"), visit).map_err(unreadable)?;
     let view = |damage: inspect::Damage| DamageView {
@@ -179,14 +181,14 @@ fn damaged(damages: &[DamageView]) -> Result<(), Failure> {
     let lines = damages.iter().map(|damage| match damage.corrupt_bytes {
         0 => format!("{}: {}", damage.file, damage.what),
         bytes => format!(
-            "{} has {bytes} corrupt bytes from offset {} on: {}",
+            "{} has {bytes} corrupt bytes from offset {}: {}",
             damage.file, damage.offset, damage.what
         ),
     });
     Err(Failure::failed(lines.collect::<Vec<_>>().join("\n")))
 }
 
-/// An entry as it is printed, after what comes before it.
+/// Formats an entry, preceded by the header (for the first entry) or the separator.
 fn entry_text(format: Format, is_first: bool, entry: &EntryView) -> Result<String, Failure> {
     let begin = match (format, is_first) {
         (Format::Json, true) => JSON_BEGIN,
@@ -206,7 +208,7 @@ fn entry_text(format: Format, is_first: bool, entry: &EntryView) -> Result<Strin
     Ok(format!("{begin}{text}"))
 }
 
-/// What comes after the last entry.
+/// Returns the output that follows the last entry.
 fn end_text(format: Format, is_empty: bool, damages: &[DamageView]) -> Result<String, Failure> {
     Ok(match format {
         Format::Json => {

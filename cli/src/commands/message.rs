@@ -1,4 +1,4 @@
-//! `raftmq message`: the path of a client, made visible.
+//! `raftmq message`: sends, receives and inspects messages from the command line.
 
 mod find;
 mod history;
@@ -17,21 +17,22 @@ use crate::output::OutputArgs;
 const AFTER_HELP: &str = "\
 Examples:
   raftmq message send demo 'hello' --tag greeting --property lang=en
-  raftmq message send demo - < file              the body comes from standard input
+  raftmq message send demo - < file              read the body from standard input
   raftmq message send reminders 'now' --delay 90s    prints a recall handle
   raftmq message recall reminders HANDLE
   raftmq message receive demo --group readers --count 10 --wait 20s
   raftmq message receive demo --group readers --filter 'greeting || farewell' --no-ack
   raftmq message pull demo --group readers --queue 0 --offset 100
-  raftmq message peek demo --count 3             look without consuming
-  raftmq message find demo --id ID --history     where it is, and what happened to it
+  raftmq message peek demo --count 3             show messages without consuming them
+  raftmq message find demo --id ID --history     show its location and delivery history
   raftmq message find demo --key order-17
   raftmq message find demo --from 2026-01-31T10:00:00Z --to 2026-01-31T10:05:00Z";
 
-/// Send, receive and look at messages.
+/// Send, receive and inspect messages.
 ///
-/// send, recall, receive and pull go the way of an official client: they ask --endpoint for the route of the
-/// topic and then talk to the brokers in it. peek and find ask an admin port.
+/// send, recall, receive and pull behave like an official client: they fetch the topic's route from
+/// --endpoint and then connect to the brokers in the route. peek and find use an admin port
+/// (--admin).
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct MessageArgs {
@@ -53,7 +54,7 @@ enum Verb {
     Pull(pull::PullArgs),
     /// Show stored messages without consuming them
     Peek(peek::PeekArgs),
-    /// Find messages by id, key or time, and what happened to them
+    /// Find messages by id, key or time, and show their delivery history
     Find(find::FindArgs),
 }
 

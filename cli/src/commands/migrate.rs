@@ -1,7 +1,9 @@
-//! `raftmq migrate`: copies topics, consumer groups, messages and offsets from one cluster to another.
+//! `raftmq migrate`: copies topics, consumer groups, messages and offsets from one cluster to
+//! another.
 //!
-//! Both ends speak the remoting protocol, so either may be RocketMQ or RaftMQ. Each queue is copied into one queue, in its
-//! order, and each copy says where it comes from: a restarted migration resumes after the last one.
+//! Both sides are accessed through the remoting protocol, so either can be RocketMQ or RaftMQ. Each
+//! source queue is copied in order into one target queue. Every copy carries its source queue and
+//! offset in a property, so a restarted migration resumes after the last copied message.
 
 #[cfg(test)]
 pub(super) mod fake;
@@ -30,33 +32,34 @@ use crate::stop;
 
 const AFTER_HELP: &str = "\
 Examples:
-  raftmq migrate --from rocketmq:9876 --to raftmq:9876               everything, until it is stopped
+  raftmq migrate --from rocketmq:9876 --to raftmq:9876               all topics, until stopped
   raftmq migrate --from rocketmq:9876 --to raftmq:9876 orders        one topic
-  raftmq migrate --from raftmq:9876 --to rocketmq:9876 --once        the way back, until all is copied
+  raftmq migrate --from raftmq:9876 --to rocketmq:9876 --once        migrate back, then exit
 
-Move a topic's consumers first and its producers after them: docs/migrate-from-rocketmq.md.";
+Move a topic's consumers first, then its producers: see docs/migrate-from-rocketmq.md.";
 
-/// Time between two reports, and between two looks at the groups' offsets.
+/// The interval between progress reports, each of which also copies the consumer offsets.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// Reports in a row with errors and without progress, after which `--once` gives up.
+/// The number of consecutive reports with errors and no progress after which `--once` fails.
 const STUCK_REPORTS_MAX: u32 = 12;
 
-/// Copy topics, groups, messages and offsets from RocketMQ, or back.
+/// Copy topics, consumer groups, messages and offsets from RocketMQ to RaftMQ, or back.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct MigrateArgs {
-    /// Name server of the cluster that has the messages
+    /// Name server of the source cluster
     #[arg(long, value_name = "HOST:PORT")]
     from: String,
 
-    /// Name server of the cluster that gets them: the port for RocketMQ 4 clients
+    /// Name server of the target cluster, at its port for RocketMQ 4 clients
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:9876")]
     to: String,
 
     /// Topics to copy [default: all]
     topics: Vec<String>,
 
-    /// Exit when everything is copied, offsets included; fail after a minute with errors and without progress
+    /// Exit once all messages and offsets are copied; fail after a minute of errors without
+    /// progress
     #[arg(long)]
     once: bool,
 
@@ -64,34 +67,35 @@ pub struct MigrateArgs {
     output: OutputArgs,
 }
 
-/// How far the copy of a topic is.
+/// The migration progress of one topic.
 #[derive(Serialize)]
 struct Report<'a> {
     topic: &'a str,
-    /// Messages copied since this command began.
+    /// The number of messages copied since this command started.
     copied: u64,
-    /// Messages that are still to be copied; none while that is not known.
+    /// The number of messages still to be copied, or `None` if unknown.
     left: Option<u64>,
-    /// Consumer groups that are at the same message in both clusters, or have moved already.
+    /// The number of consumer groups whose offsets are in sync, or that have already moved to the
+    /// target.
     groups: usize,
-    /// Why the copy does not proceed.
+    /// The error that blocks the copy, if any.
     trouble: Option<String>,
 }
 
-/// A topic with a copy for each of its queues.
+/// The migration of one topic, with a copier for each of its queues.
 struct TopicCopy {
     name: String,
-    /// Or why it cannot be copied.
+    /// The queue copiers, or the error that prevents copying the topic.
     queues: Result<Vec<Arc<QueueCopy>>, CallError>,
-    /// When to try again if it cannot.
+    /// The earliest time to retry after an error.
     retry_at: Instant,
 }
 
-/// What is copied from where to where.
+/// The state of a running migration.
 struct Migration {
     from: Arc<Cluster>,
     to: Arc<Cluster>,
-    /// Topics to copy; all without any.
+    /// The topics to copy. Empty means all topics.
     chosen: Vec<String>,
     topics: Vec<TopicCopy>,
     copying: JoinSet<()>,
@@ -115,7 +119,8 @@ pub async fn run(args: MigrateArgs) -> Result<(), Failure> {
 }
 
 impl Migration {
-    /// Begins to copy the topics, groups and dead letters that are new, and tries again those that could not be copied.
+    /// Starts copying new topics, consumer groups and dead-letter topics, and retries the topics
+    /// that failed earlier.
     async fn look(&mut self) -> Result<(), CallError> {
         self.topics.retain(|topic| topic.queues.is_ok() || Instant::now() < topic.retry_at);
         let (from, to) = (&self.from, &self.to);
@@ -127,9 +132,10 @@ impl Migration {
         let (dead_letters, names) =
             names.into_iter().partition(|name| settings::holds_dead_letters(name));
         let mut new = prepare_all(from, to, names).await;
-        // A group that is older than a topic reads it from its beginning.
+        // Create groups after topics, because a group that is older than a topic reads the topic
+        // from the beginning.
         settings::copy_groups(from, to).await?;
-        // Only a group that exists has dead letters.
+        // A dead-letter topic can exist only after its group exists.
         new.extend(prepare_all(from, to, dead_letters).await);
         for queue in new.iter().flat_map(|topic| &topic.queues).flatten() {
             self.copying.spawn(queue.clone().run());
@@ -138,7 +144,7 @@ impl Migration {
         Ok(())
     }
 
-    /// Refuses to continue if a topic cannot be copied.
+    /// Fails if any topic cannot be copied.
     fn check(&mut self) -> Result<(), CallError> {
         let refused = self.topics.iter().position(|topic| topic.queues.is_err());
         refused.map_or(Ok(()), |at| self.topics.swap_remove(at).queues.map(drop))
@@ -150,7 +156,7 @@ impl Migration {
             tokio::time::sleep(REPORT_INTERVAL).await;
             let looked = self.look().await;
             if let Err(error) = &looked {
-                tracing::warn!(%error, "could not copy what is new");
+                tracing::warn!(%error, "failed to copy new topics and groups");
             }
             let (from, to) = (&self.from, &self.to);
             let mut is_done = looked.is_ok();
@@ -163,7 +169,7 @@ impl Migration {
                 copied += report.copied;
                 trouble = trouble.or(report.trouble.map(|text| format!("{}: {text}", topic.name)));
             }
-            // The copy does not depend on it.
+            // The count is informational, so errors are ignored.
             if let Ok(Some(waiting)) = waiting::count(from).await {
                 output.report(&waiting, waiting::text)?;
             }
@@ -174,7 +180,7 @@ impl Migration {
             (copied_before, stuck_count) = (copied, if is_stuck { stuck_count + 1 } else { 0 });
             if let Some(trouble) = trouble.filter(|_| once && stuck_count >= STUCK_REPORTS_MAX) {
                 return Err(
-                    CallError::Impossible(format!("the copy does not proceed: {trouble}")).into()
+                    CallError::Impossible(format!("the copy is not making progress: {trouble}")).into()
                 );
             }
         }
@@ -185,7 +191,8 @@ async fn prepare_all(from: &Arc<Cluster>, to: &Arc<Cluster>, names: Vec<String>)
     let prepared = names.into_iter().map(|name| async move {
         let begin = Instant::now();
         let queues = prepare(from, to, &name).await;
-        // It may have read a hundred thousand messages of each queue in search of a copy.
+        // Back off in proportion to the cost: an attempt can scan 100,000 messages per queue for
+        // the last copy.
         let retry_at = Instant::now() + begin.elapsed() * 10;
         TopicCopy { name, queues, retry_at }
     });
@@ -216,7 +223,8 @@ impl TopicCopy {
                 return Report { topic, copied: 0, left: None, groups: 0, trouble };
             }
         };
-        // Before the offsets: at the end both are for the same messages.
+        // Read the backlog before copying offsets, so that at the end both refer to the same
+        // messages.
         let left = queues.iter().map(|queue| queue.left()).sum();
         let groups = match settings::holds_dead_letters(topic) {
             true => Ok(0),
@@ -234,14 +242,15 @@ impl TopicCopy {
     }
 }
 
-/// What to do when there are more queues than those that are copied: some were added, or a broker has come back.
+/// Returns a remedy if the source topic has more queues than are being copied, because queues were
+/// added or a broker came back.
 async fn added_queues(from: &Cluster, topic: &str, copied: usize) -> Option<String> {
-    // The copy itself reports such errors.
+    // Ignore errors here, because the queue copiers report them.
     let count = from.queues(topic).await.ok()??.len();
     (count > copied).then(|| {
         format!(
-            "the topic has {count} queues now, and only {copied} are copied: delete it in the new cluster, and begin \
-             again"
+            "the topic now has {count} queues, but only {copied} are copied: delete it in the \
+             target cluster and restart the migration"
         )
     })
 }
@@ -253,12 +262,13 @@ fn text(report: &Report<'_>) -> String {
     format!("{topic}: {copied} copied, {left} left, offsets of {groups} groups{trouble}")
 }
 
-/// Returns a usage error if both clients reach the same cluster, which cannot be copied onto itself.
+/// Returns a usage error if both clients reach the same cluster, which cannot be copied onto
+/// itself.
 pub(super) async fn check_distinct(from: &Cluster, to: &Cluster) -> Result<(), Failure> {
     let (from, to) = tokio::try_join!(from.masters(), to.masters())?;
     if from.iter().any(|master| to.contains(master)) {
         return Err(Failure::usage("both addresses lead to the same cluster")
-            .hint("name a name server of each of the two clusters"));
+            .hint("pass one name server from each of the two clusters"));
     }
     Ok(())
 }

@@ -1,7 +1,10 @@
-//! `raftmq mirror`: keeps the messages, topics, consumer groups and offsets of two RaftMQ clusters equal.
+//! `raftmq mirror`: keeps the messages, topics, consumer groups and offsets of two RaftMQ clusters
+//! in sync.
 //!
-//! It copies in both directions with what `raftmq migrate` copies with. Each copy is marked with the topic that it comes
-//! from, and never goes back there.
+//! The mirror runs the queue copier of `raftmq migrate` in both directions. Each copy is marked
+//! with the id of its source topic and is never copied back. One task per queue pair copies
+//! messages, and the main loop periodically discovers topics, copies consumer offsets and reports
+//! the lag.
 
 mod groups;
 mod pair;
@@ -34,35 +37,37 @@ use crate::stop;
 
 const AFTER_HELP: &str = "\
 Examples:
-  raftmq mirror east:9876 west:9876                    all topics, until it is stopped
+  raftmq mirror east:9876 west:9876                    all topics, until stopped
   raftmq mirror east:9876 west:9876 orders payments    two topics
 
-To switch over, move the clients: docs/mirror.md.";
+To switch over, move the clients to the other cluster: see docs/mirror.md.";
 
-/// What the command says at its start. docs/mirror.md has the same list.
+/// The features that are not mirrored, printed at startup. Keep the list in sync with
+/// `docs/mirror.md`.
 const NOT_COPIED: &str = "compacted topics, lite topics, dead letters, users, policies, rate limits, retention and backoff";
 
-/// Time between two looks for new topics, queues and groups: as many reports, and not longer than this.
+/// Discovery of new topics, queues and groups runs once per this many reports, and at least once
+/// per `LOOK_INTERVAL_MAX`.
 const REPORTS_OF_A_LOOK: u32 = 12;
 const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
-/// Mirror two RaftMQ clusters in both directions: messages, topics, groups and offsets.
+/// Mirror two RaftMQ clusters in both directions: messages, topics, consumer groups and offsets.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct MirrorArgs {
-    /// Name server of one cluster: the port for RocketMQ 4 clients
+    /// Name server of the first cluster, at its port for RocketMQ 4 clients
     #[arg(value_name = "HOST:PORT")]
     one: String,
 
-    /// Name server of the other cluster
+    /// Name server of the second cluster, at its port for RocketMQ 4 clients
     #[arg(value_name = "HOST:PORT")]
     other: String,
 
-    /// Topics to copy [default: all]
+    /// Topics to mirror [default: all]
     #[arg(value_name = "TOPIC")]
     topics: Vec<String>,
 
-    /// Time between two reports, and between two copies of the groups' offsets
+    /// Interval between progress reports, and between copies of the consumer offsets
     #[arg(long, default_value = "5s", value_parser = quantity::interval, value_name = "DURATION")]
     interval: Duration,
 
@@ -70,32 +75,33 @@ pub struct MirrorArgs {
     output: OutputArgs,
 }
 
-/// How far the copies of a topic are.
+/// The mirroring progress of one topic.
 #[derive(Serialize)]
 struct Report<'a> {
     topic: &'a str,
-    /// From the first cluster to the other.
+    /// The lag from the first cluster to the second.
     there: Lag,
     back: Lag,
-    /// Why the copy does not proceed.
+    /// The error or warning for this topic, if any.
     trouble: Option<String>,
 }
 
-/// A topic with its queues. Copying ends when it is dropped.
+/// A mirrored topic and its copy tasks. Dropping it aborts the tasks.
 #[derive(Default)]
 struct Topic {
-    /// None: it cannot be copied.
+    /// The queue pairs. Empty if the topic cannot be mirrored.
     pairs: Vec<Arc<Pair>>,
     copying: JoinSet<()>,
-    /// Why it cannot be copied, or some of its queues.
+    /// The reason why the topic, or some of its queues, cannot be mirrored.
     refused: Option<String>,
-    /// Why a switch would break the order of its message groups. It is copied all the same: it may have none.
+    /// The reason why a switchover would reorder message groups. The topic is still mirrored,
+    /// because it may not use message groups.
     disorder: Option<String>,
 }
 
 struct Mirror {
     clusters: [Arc<Cluster>; 2],
-    /// Those to copy; all without any.
+    /// The topics to mirror. Empty means all topics.
     chosen: BTreeSet<String>,
     topics: BTreeMap<String, Topic>,
     groups: BTreeSet<String>,
@@ -125,14 +131,15 @@ impl Mirror {
             if looked.elapsed() >= look_interval {
                 looked = Instant::now();
                 if let Err(error) = self.look().await {
-                    tracing::warn!(%error, "could not look for new topics and groups");
+                    tracing::warn!(%error, "failed to discover new topics and groups");
                 }
             }
             self.report(output).await?;
         }
     }
 
-    /// Finds topics and groups that are new in one of the clusters, and makes them in the other.
+    /// Finds topics and consumer groups that exist in only one cluster, and creates them in the
+    /// other.
     async fn look(&mut self) -> Result<(), CallError> {
         let [one, other] = &self.clusters;
         let mut names = self.chosen.clone();
@@ -141,7 +148,8 @@ impl Mirror {
             names.extend(here.into_iter().chain(there));
             names.retain(|name| !settings::holds_dead_letters(name));
         }
-        // Those that were deleted in both clusters, and those that could not be copied.
+        // Forget topics that were deleted in both clusters, and failed topics so that they are
+        // retried.
         self.topics.retain(|name, topic| names.contains(name) && !topic.pairs.is_empty());
         let (here, there) =
             tokio::try_join!(settings::queues_of_all(one), settings::queues_of_all(other))?;
@@ -159,7 +167,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Says what the other cluster will lack after a switch.
+    /// Prints the features and topics that the other cluster will lack after a switchover.
     fn report_left_out(&self, output: OutputArgs) -> Result<(), Failure> {
         let topics = self.topics.iter().filter(|(_, topic)| topic.refused.is_some());
         let topics = Vec::from_iter(topics.map(|(name, _)| name.as_str()));
@@ -208,8 +216,8 @@ impl Topic {
         }
     }
 
-    /// Begins to copy queues that were added since. A topic that was deleted in one cluster is made there again with the
-    /// next look: until then it can be deleted in the other one, too.
+    /// Starts copying newly added queues. A topic that was deleted in one cluster is recreated only
+    /// by the next discovery, which leaves time to delete it in the other cluster too.
     fn look(
         &mut self,
         clusters: &[Arc<Cluster>; 2],
@@ -218,8 +226,8 @@ impl Topic {
     ) {
         if self.copying.try_join_next().is_some() {
             let text = format!(
-                "topic {name} was deleted in one cluster: it is made there again, unless you delete it in the other one, \
-                 too"
+                "topic {name} was deleted in one cluster: it will be recreated there unless you \
+                 also delete it in the other cluster"
             );
             *self = Self { refused: Some(text), ..Self::default() };
             return;
@@ -232,8 +240,8 @@ impl Topic {
         let is_same = ids(&here) == ids(&there);
         self.refused = (!is_same).then(|| {
             format!(
-                "topic {name} has {} new queues in one cluster and {} in the other, which are not copied: give it the same \
-                 number in both with `raftmq topic update {} --queues N`",
+                "topic {name} has {} new queues in one cluster and {} in the other, which are not \
+                 copied: set the same number in both with `raftmq topic update {} --queues N`",
                 here.len(),
                 there.len(),
                 raftmq_proto::names::quoted(name)
@@ -269,7 +277,7 @@ impl Topic {
     }
 }
 
-/// The queues of a topic in both clusters. Makes the topic where it is missing.
+/// Returns a topic's queues in both clusters, creating the topic where it is missing.
 async fn queues(clusters: &[Arc<Cluster>; 2], topic: &str) -> Result<[Vec<Queue>; 2], CallError> {
     let [one, other] = clusters;
     let (mut here, mut there) =
@@ -284,9 +292,10 @@ async fn queues(clusters: &[Arc<Cluster>; 2], topic: &str) -> Result<[Vec<Queue>
     }
     if ids(&here) != ids(&there) {
         return Err(CallError::Impossible(format!(
-            "topic {topic} has {} queues in one cluster and {} in the other, or is divided among another number of broker \
-             groups: add the missing queues or broker groups. Or let its consumers read it to the end in one cluster, and only \
-             then delete it there: the mirror creates and fills it again",
+            "topic {topic} has {} queues in one cluster and {} in the other, or is spread over a \
+             different number of broker groups: add the missing queues or broker groups. \
+             Alternatively, let its consumers read it to the end in one cluster, and only then \
+             delete it there; the mirror recreates and refills it",
             here.len(),
             there.len()
         )));
@@ -294,7 +303,8 @@ async fn queues(clusters: &[Arc<Cluster>; 2], topic: &str) -> Result<[Vec<Queue>
     Ok([here, there])
 }
 
-/// Says what to do if message groups have other queues in one cluster: they stay in those that a topic was created with.
+/// Returns a warning if the clusters map message groups to different queues. Message groups use
+/// only the queues that a topic was created with.
 async fn disorder(
     clusters: &[Arc<Cluster>; 2],
     topic: &str,
@@ -305,16 +315,18 @@ async fn disorder(
     let differs = !here.is_empty() && !there.is_empty() && here != there;
     Ok(differs.then(|| {
         format!(
-            "topic {topic} has message groups in {} queues in one cluster and in {} in the other, so a switch breaks their \
-             order: delete it in the cluster that applications do not use, once its report says that nothing is left to copy \
-             from there. The mirror creates and fills it again",
+            "topic {topic} has message groups in {} queues in one cluster and in {} in the other, \
+             so a switchover breaks their order: delete it in the cluster that applications do \
+             not use, once the report shows nothing left to copy from there. The mirror recreates \
+             and refills it",
             here.iter().sum::<u32>(),
             there.iter().sum::<u32>()
         )
     }))
 }
 
-/// What has to be the same in both clusters: each message group has its queue by their number.
+/// Returns the queue ids, which must match in both clusters because the queue count determines each
+/// message group's queue.
 fn ids(queues: &[Queue]) -> Vec<u32> {
     queues.iter().map(|queue| queue.id).collect()
 }

@@ -1,4 +1,4 @@
-//! `raftmq namesrv`.
+//! `raftmq namesrv`: runs a name server.
 
 use clap::Args;
 use raftmq_namesrv::NameServer;
@@ -14,15 +14,15 @@ use crate::recorder;
 use crate::stop;
 
 const AFTER_HELP: &str = "\
-Every key is a flag, an environment variable, and a line of the file, with _ for -:
+Every setting is available as a flag, an environment variable and a config file key (with _ for -):
   raftmq namesrv --listen 0.0.0.0:8081
   RAFTMQ_LISTEN=0.0.0.0:8081 raftmq namesrv
   echo 'listen = \"0.0.0.0:8081\"' > namesrv.toml && raftmq namesrv --config namesrv.toml
-Flags win over variables, variables over the file. See the result with --print-config.";
+Flags override variables, which override the file. Show the result with --print-config.";
 
-/// Run a name server: it keeps the routes that brokers report, in memory only.
+/// Run a name server, which keeps the routes that brokers register, in memory only.
 ///
-/// Run two or three, independent of each other; brokers report to all of them.
+/// Run two or three independent name servers; brokers register with all of them.
 #[derive(Args)]
 #[command(after_long_help = AFTER_HELP)]
 pub struct NamesrvArgs {
@@ -39,9 +39,9 @@ pub async fn run(args: NamesrvArgs) -> Result<(), Failure> {
     }
     if config.is_open() {
         tracing::warn!(
-            "anybody who can connect to {} (listen) can register as a broker, and get the messages of any topic; see \
-             `raftmq init-security --help`",
-            config.listen
+            listen = %config.listen,
+            "the port is not secured: any host that can connect can register as a broker and \
+             receive the messages of any topic; see `raftmq init-security --help`"
         );
     }
     let stop = stop::requested()?;
@@ -60,7 +60,7 @@ impl From<StartError> for Failure {
         );
         let failure = Failure::failed(error);
         match in_use {
-            true => failure.hint("is another raftmq running? Stop it, or choose other ports"),
+            true => failure.hint("is another raftmq process running? Stop it, or choose other ports"),
             false => failure,
         }
     }

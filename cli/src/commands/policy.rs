@@ -1,4 +1,4 @@
-//! `raftmq policy`.
+//! `raftmq policy`: manages the access control policies of users.
 
 use clap::Args;
 use clap::Subcommand;
@@ -25,10 +25,10 @@ Examples:
   raftmq policy list app
   raftmq policy delete app --resources 'Topic:orders*'
 
-Producers need Pub on their topics. Consumers need Sub on their topics and on their group. What no policy
-allows is refused, and so is what one denies, whatever others allow.";
+Producers need Pub on their topics. Consumers need Sub on their topics and on their consumer group.
+A request is denied unless a policy allows it, and a deny policy overrides every allow policy.";
 
-/// Create, list and delete policies, which say what users may do.
+/// Create, list and delete the access control policies of users.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct PolicyArgs {
@@ -44,33 +44,34 @@ pub struct PolicyArgs {
 enum Verb {
     /// Allow or deny actions on resources; replaces the user's earlier policy for the same resource
     Create {
-        /// The user
+        /// User to whom the policy applies
         user: String,
-        /// Topic:NAME, Group:NAME or Cluster:NAME, with * at the end of a prefix; or * for everything
+        /// Resources, as Topic:NAME, Group:NAME or Cluster:NAME; a trailing * matches a prefix,
+        /// and * alone matches everything
         #[arg(long, value_name = "RESOURCE,…", value_delimiter = ',', required = true)]
         resources: Vec<String>,
-        /// All, or some of Pub, Sub, Create, Update, Delete, Get, List
+        /// Actions to allow or deny: All, or any of Pub, Sub, Create, Update, Delete, Get, List
         #[arg(long, value_name = "ACTION,…", value_delimiter = ',', required = true)]
         actions: Vec<String>,
-        /// Addresses and networks to which it applies [default: all]
+        /// Client IP addresses and networks to which the policy applies [default: all]
         #[arg(long, value_name = "NETWORK,…", value_delimiter = ',')]
         source_ips: Vec<String>,
-        /// Allow the actions, or deny them
+        /// Whether the policy allows or denies the actions
         #[arg(long, value_enum, default_value_t, value_name = "DECISION", ignore_case = true)]
         decision: Decision,
     },
-    /// List the policies of a user, or of all
+    /// List the policies of one user or of all users
     List {
-        /// The user
+        /// User whose policies are listed [default: all users]
         user: Option<String>,
         #[command(flatten)]
         read: ReadArgs,
     },
-    /// Delete the policies of a user for some resources
+    /// Delete a user's policies for the given resources
     Delete {
-        /// The user
+        /// User whose policies are deleted
         user: String,
-        /// As they were created
+        /// Resources whose policies are deleted, written exactly as in `policy create`
         #[arg(long, value_name = "RESOURCE,…", value_delimiter = ',', required = true)]
         resources: Vec<String>,
     },
@@ -78,10 +79,10 @@ enum Verb {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 enum Decision {
-    /// Allow it
+    /// Allow the actions
     #[default]
     Allow,
-    /// Refuse it, whatever other policies allow
+    /// Deny the actions, even if another policy allows them
     Deny,
 }
 
@@ -149,5 +150,5 @@ fn text(policies: &[PolicyView]) -> String {
             policy.decision.to_owned(),
         ]);
     }
-    table.text_or("there are no policies: only super users may do anything")
+    table.text_or("there are no policies: only super users have access")
 }

@@ -1,4 +1,5 @@
-//! Runs an offline recovery and describes its result, for `backup restore`, `backup verify` and `cluster recover`.
+//! Runs an offline recovery and describes its result, for `backup restore`, `backup verify` and
+//! `cluster recover`.
 
 use std::fs::DirBuilder;
 use std::io::ErrorKind;
@@ -24,7 +25,7 @@ use crate::progress::Progress;
 use crate::stop;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
-/// The most ranges that a sentence lists. JSON output has all of them.
+/// The maximum number of ranges in text output. JSON output lists all of them.
 const RANGES_SHOWN_MAX: usize = 10;
 
 /// Merges the sources of `recovery`, which hold about `total_bytes`, into `target`.
@@ -48,14 +49,15 @@ pub async fn run(
     }
 }
 
-/// Runs `work` until SIGTERM or Ctrl-C. Either signal drops it, so that it can delete its temporary files.
+/// Runs `work` until it completes, or until SIGTERM or Ctrl-C. A signal drops the future, so that
+/// it can delete its temporary files.
 pub async fn unless_stopped<T>(
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
     let stop = stop::requested()?;
     tokio::select! {
         result = Box::pin(work) => result,
-        () = stop => Err(Failure::new(Exit::Unavailable, "interrupted before the end")),
+        () = stop => Err(Failure::new(Exit::Unavailable, "interrupted before completion")),
     }
 }
 
@@ -63,18 +65,18 @@ pub async fn unless_stopped<T>(
 pub struct Scratch(pub PathBuf);
 
 impl Scratch {
-    /// Creates it in `parent`, or in the system's temporary directory.
+    /// Creates the directory in `parent`, or in the system's temporary directory.
     pub fn new(parent: Option<PathBuf>) -> Result<Self, Failure> {
         let name = format!("raftmq-verify-{}", std::process::id());
         let directory = parent.unwrap_or_else(std::env::temp_dir).join(name);
         // Other users can read the temporary directory, and the state includes secret keys.
         DirBuilder::new().mode(0o700).create(&directory).map_err(|error| {
             let failure =
-                Failure::failed(format!("could not make {}: {error}", directory.display()));
+                Failure::failed(format!("failed to create {}: {error}", directory.display()));
             match error.kind() {
-                // Process ids repeat in each container.
+                // Process ids are reused across containers.
                 ErrorKind::AlreadyExists => {
-                    failure.hint("an earlier command was killed there: delete the directory")
+                    failure.hint("a killed command left this directory behind; delete it")
                 }
                 _ => failure,
             }
@@ -86,12 +88,12 @@ impl Scratch {
 impl Drop for Scratch {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_dir_all(&self.0) {
-            tracing::warn!(path = %self.0.display(), %error, "could not delete a temporary directory");
+            tracing::warn!(path = %self.0.display(), %error, "failed to delete a temporary directory");
         }
     }
 }
 
-/// Log entries, both ends included.
+/// An inclusive range of log entries.
 #[derive(Serialize)]
 pub struct EntriesView {
     first_index: u64,
@@ -104,7 +106,7 @@ impl From<&Range<u64>> for EntriesView {
     }
 }
 
-/// Lists `ranges` as in `7, 12-19`.
+/// Formats `ranges` as a list, for example `7, 12-19`.
 pub fn entries_text(ranges: &[EntriesView]) -> String {
     let shown =
         ranges.iter().take(RANGES_SHOWN_MAX).map(|it| match it.first_index == it.last_index {
@@ -154,11 +156,11 @@ pub fn losses_table(losses: &[LossView]) -> Table {
     table
 }
 
-/// What no source of a recovery had.
+/// The data that is missing from every source of a recovery.
 #[derive(Default, Serialize)]
 pub struct MissingView {
     missing_entries: Vec<EntriesView>,
-    /// Missing entries that no state had applied, so their content is unknown.
+    /// Missing entries that no surviving state store had applied, so their content is unknown.
     unknown_entries: Vec<EntriesView>,
     lost_messages: Vec<LossView>,
 }
@@ -177,7 +179,7 @@ impl From<&Report> for MissingView {
 }
 
 impl MissingView {
-    /// Returns whole lines, or nothing if no entry is missing.
+    /// Returns a newline-terminated description, or an empty string if no entry is missing.
     pub fn text(&self) -> String {
         if self.missing_entries.is_empty() {
             return String::new();
@@ -191,8 +193,8 @@ impl MissingView {
         }
         if !self.unknown_entries.is_empty() {
             text += &format!(
-                "The content of these is unknown: {}. Later messages may get other offsets, and consumers receive again what \
-                 they consumed after that.\n",
+                "The content of these entries is unknown: {}. Later messages may get different \
+                 offsets, and messages consumed after that point are delivered again.\n",
                 entries_text(&self.unknown_entries)
             );
         }

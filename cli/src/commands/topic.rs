@@ -1,4 +1,4 @@
-//! `raftmq topic`.
+//! `raftmq topic`: creates, updates, lists, describes, deletes and restores topics.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -35,17 +35,17 @@ use crate::quantity;
 const AFTER_HELP: &str = "\
 Examples:
   raftmq topic create orders --queues 16
-  raftmq topic create payments --type fifo     in order, by message group
-  raftmq topic create sensors --retention 1h   kept for a shorter time than others
-  raftmq topic create sessions --type lite     a queue for each name, made when it is used
-  raftmq topic create prices --type compacted  the newest message of each key, forever
-  raftmq topic update orders --send-rate 500   messages a second; 0 is no limit
+  raftmq topic create payments --type fifo     ordered within each message group
+  raftmq topic create sensors --retention 1h   override the broker's retention time
+  raftmq topic create sessions --type lite     one queue per name, created on first use
+  raftmq topic create prices --type compacted  keeps the newest message of each key forever
+  raftmq topic update orders --send-rate 500   messages per second; 0 means no limit
   raftmq topic update orders --queues 32 --retention 12h
   raftmq topic describe orders
   raftmq topic undelete orders                 within 24 hours of its deletion
   raftmq topic list --output json";
 
-/// Create, change, list, describe and delete topics.
+/// Create, update, list, describe and delete topics.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct TopicArgs {
@@ -61,30 +61,31 @@ pub struct TopicArgs {
 enum Verb {
     /// Create a topic
     Create {
-        /// Up to 127 letters, digits and % | - _
+        /// Topic name: up to 127 letters, digits and % | - _
         name: String,
-        /// Queues of the topic in each broker group, 1 to 1024
+        /// Number of queues in each broker group, 1 to 1024
         #[arg(long, default_value_t = 8, value_name = "COUNT",
               value_parser = clap::value_parser!(u32).range(1..))]
         queues: u32,
-        /// The message type it accepts; mixed is all but priority, lite and compacted
+        /// Message type that the topic accepts; mixed accepts normal, fifo, delay and transaction
+        /// messages
         #[arg(long = "type", value_enum, ignore_case = true, default_value_t, value_name = "TYPE")]
         kind: Kind,
-        /// Send rate limit, in messages per second; 0 is no limit
+        /// Send rate limit, in messages per second; 0 means no limit
         #[arg(long, default_value_t = 0, value_name = "COUNT")]
         send_rate: u32,
-        /// Retention time of its messages, such as 30m [default: the broker's retention]
+        /// Retention time of the topic's messages, such as 30m [default: the broker's retention]
         #[arg(long, value_parser = quantity::duration, value_name = "DURATION")]
         retention: Option<Duration>,
-        /// For type lite: how many lite topics it may have [default: 200000]
+        /// Maximum number of lite topics, for type lite [default: 200000]
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
         lite_topics: Option<u32>,
-        /// For type lite: delete a lite topic without subscribers this long after its last send, such as
-        /// 24h [default: when it is empty]
+        /// For type lite: delete a lite topic without subscribers this long after its last send,
+        /// such as 24h [default: as soon as it is empty]
         #[arg(long, value_parser = quantity::duration, value_name = "DURATION")]
         lite_expiration: Option<Duration>,
     },
-    /// Change a topic; settings that you omit keep their values
+    /// Update a topic; omitted settings keep their values
     #[command(group(
         ArgGroup::new("change")
             .args(["send_rate", "queues", "retention", "lite_topics", "lite_expiration"])
@@ -92,22 +93,22 @@ enum Verb {
             .multiple(true)
     ))]
     Update {
-        /// The topic
+        /// Topic to update
         name: String,
-        /// Send rate limit, in messages per second; 0 is no limit
+        /// Send rate limit, in messages per second; 0 means no limit
         #[arg(long, value_name = "COUNT")]
         send_rate: Option<u32>,
-        /// Queues of the topic in each broker group: more than it has, up to 1024
+        /// Number of queues in each broker group, up to 1024; it can only be increased
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
         queues: Option<u32>,
-        /// Retention time of its messages, such as 30m; 0s uses the broker's retention
+        /// Retention time of the topic's messages, such as 30m; 0s uses the broker's retention
         #[arg(long, value_parser = quantity::duration, value_name = "DURATION")]
         retention: Option<Duration>,
-        /// For type lite: how many lite topics it may have
+        /// Maximum number of lite topics, for type lite
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
         lite_topics: Option<u32>,
-        /// For type lite: delete a lite topic without subscribers this long after its last send, such as
-        /// 24h; 0s is when it is empty
+        /// For type lite: delete a lite topic without subscribers this long after its last send,
+        /// such as 24h; 0s deletes it as soon as it is empty
         #[arg(long, value_parser = quantity::duration, value_name = "DURATION")]
         lite_expiration: Option<Duration>,
     },
@@ -116,47 +117,49 @@ enum Verb {
         #[command(flatten)]
         read: ReadArgs,
     },
-    /// Show the queues of a topic and the groups that consume from it
+    /// Show the queues of a topic and the consumer groups that consume from it
     Describe {
-        /// The topic
+        /// Topic to describe
         name: String,
         #[command(flatten)]
         read: ReadArgs,
     },
-    /// Delete a topic and all messages in it; it can be restored for 24 hours
+    /// Delete a topic and all its messages; undelete can restore it within 24 hours
     Delete {
-        /// The topic
+        /// Topic to delete
         name: String,
     },
     /// Restore a deleted topic with its messages and consumer offsets
     Undelete {
-        /// The name of the deleted topic; of several, the one that was deleted last is restored
+        /// Name of the deleted topic; if several had this name, the most recently deleted one is
+        /// restored
         name: String,
-        /// Restore it under this name, because its own one is in use again
+        /// Restore the topic under a different name, if the original name is in use again
         #[arg(long = "as", value_name = "NAME")]
         new_name: Option<String>,
     },
 }
 
-/// What may be sent to a topic.
+/// The topic type, which determines the messages that a topic accepts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 enum Kind {
     /// Ordinary messages
     #[default]
     Normal,
-    /// Messages that are in order within their message group
+    /// Messages that are delivered in order within their message group
     Fifo,
     /// Messages with a delay or a delivery time
     Delay,
     /// Messages that are delivered when their transaction is committed
     Transaction,
-    /// Messages with a priority
+    /// Messages with a priority; higher priorities are delivered first
     Priority,
-    /// Messages with the name of a lite topic, for clients that subscribe to this name
+    /// Messages addressed to a lite topic, a named queue that clients subscribe to
     Lite,
-    /// Normal messages with one key each; only the newest of each key is kept, and an empty one deletes its key
+    /// Normal messages with one key each; only the newest message per key is kept, and an empty
+    /// body deletes the key
     Compacted,
-    /// Normal, fifo, delay and transaction
+    /// Normal, fifo, delay and transaction messages
     Mixed,
 }
 
@@ -241,7 +244,8 @@ async fn create(admin: &Admin, request: CreateTopicRequest) -> Result<Topic, Fai
     Ok(admin.call(request, AdminClient::create_topic).await?)
 }
 
-/// A topic that several broker groups have is one topic with the queues of all.
+/// Merges the parts of each topic from all broker groups, summing their queue and lite topic
+/// counts.
 fn merge(parts: impl Iterator<Item = Topic>) -> Vec<Topic> {
     let mut topics: BTreeMap<String, Topic> = BTreeMap::new();
     for part in parts {
@@ -258,12 +262,12 @@ fn merge(parts: impl Iterator<Item = Topic>) -> Vec<Topic> {
 struct TopicView {
     name: String,
     queue_count: u32,
-    /// MIXED when there are several, or COMPACTED.
+    /// The accepted message type, `MIXED` if there are several, or `COMPACTED`.
     message_type: String,
     message_types: Vec<&'static str>,
-    /// 0: no limit.
+    /// The send rate limit in messages per second, or 0 for no limit.
     send_rate_max: u32,
-    /// `None`: as long as the broker does.
+    /// The topic's retention time, or `None` if the broker's retention applies.
     #[serde(skip_serializing_if = "Option::is_none")]
     retention_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -275,7 +279,7 @@ struct TopicView {
 struct LiteView {
     topic_count: u64,
     topics_max: u32,
-    /// 0: they go when they are empty.
+    /// The idle time after which a lite topic is deleted, or 0 to delete it as soon as it is empty.
     expiration_ms: u64,
 }
 
@@ -289,7 +293,7 @@ struct DescriptionView {
 
 #[derive(Serialize)]
 struct QueueView {
-    /// Empty: there is only one.
+    /// The queue's broker group, or empty if the cluster has only one.
     #[serde(skip_serializing_if = "String::is_empty")]
     broker_group: String,
     queue_id: u32,
@@ -325,16 +329,17 @@ impl From<Topic> for TopicView {
 }
 
 impl TopicView {
-    /// As part of a sentence, if it has one of its own.
+    /// Returns a sentence fragment with the topic's retention time, or an empty string if the
+    /// broker's retention applies.
     fn retention(&self) -> String {
         self.retention_ms.map_or_else(String::new, |retention_ms| {
-            format!(", keeps them for {}", output::duration_ms(retention_ms))
+            format!(", retention {}", output::duration_ms(retention_ms))
         })
     }
 }
 
 impl DescriptionView {
-    /// Of what each broker group says.
+    /// Merges the responses of all broker groups.
     fn of(parts: Vec<(String, DescribeTopicResponse)>) -> Self {
         let topics = parts.iter().filter_map(|(_, part)| part.topic.clone());
         let topic = merge(topics).pop().unwrap_or_default();
@@ -361,10 +366,13 @@ fn created_text(topic: &TopicView) -> String {
     let (name, word) = (&topic.name, names::quoted(&topic.name));
     if topic.lite.is_some() {
         return format!(
-            "topic {name} is ready for lite topics\n  send to one:       raftmq message send {word} --lite-topic s1 'hello'\n  receive from it:   raftmq group create readers\n                     raftmq message receive {word} --lite-topic s1 --group readers"
+            "topic {name} is ready for lite topics\n  \
+             send to one:       raftmq message send {word} --lite-topic s1 'hello'\n  \
+             receive from it:   raftmq group create readers\n                     \
+             raftmq message receive {word} --lite-topic s1 --group readers"
         );
     }
-    // Without it, the message is of another type and refused.
+    // The example needs this option, because the topic rejects messages of other types.
     let option = match &*topic.message_type {
         "FIFO" => " --message-group g1",
         "DELAY" => " --delay 10s",
@@ -392,7 +400,7 @@ fn updated_text(topic: &TopicView) -> String {
         None => format!("{queue_count} queues"),
     };
     format!(
-        "topic {name} now has {parts}, takes {}{}",
+        "topic {name} now has {parts}, accepts {}{}",
         messages_per_second(topic.send_rate_max),
         topic.retention()
     )
@@ -434,7 +442,7 @@ fn describe_text(description: &DescriptionView) -> String {
     }
     let groups = groups_text(description);
     format!(
-        "topic {}\n  type {}, takes {}{}, created {}\n  consumer groups: {groups}\n\n{table}",
+        "topic {}\n  type {}, accepts {}{}, created {}\n  consumer groups: {groups}\n\n{table}",
         topic.name,
         topic.message_type,
         messages_per_second(topic.send_rate_max),
@@ -450,9 +458,9 @@ fn lite_text(description: &DescriptionView, lite: &LiteView) -> String {
         ms => format!("{} after the last send", output::duration_ms(ms)),
     };
     format!(
-        "topic {name}\n  type LITE, takes {}, created {}\n  {} lite topics, at most {}; one to which \
-         nobody subscribes goes {expiration}\n  consumer groups: {}\n  look at them: raftmq lite list \
-         {}",
+        "topic {name}\n  type LITE, accepts {}, created {}\n  {} lite topics, at most {}; a lite \
+         topic without subscribers is deleted {expiration}\n  consumer groups: {}\n  list them: \
+         raftmq lite list {}",
         messages_per_second(topic.send_rate_max),
         topic.created,
         lite.topic_count,

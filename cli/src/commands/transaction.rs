@@ -1,4 +1,4 @@
-//! `raftmq transaction`.
+//! `raftmq transaction`: lists pending transactions.
 
 use clap::Args;
 use clap::Subcommand;
@@ -16,12 +16,13 @@ use crate::output::Table;
 
 const AFTER_HELP: &str = "\
 Examples:
-  raftmq transaction list                  the oldest ones first
+  raftmq transaction list                  oldest first
   raftmq transaction list --topic orders --output json
 
-The broker asks the producers of the topic several times, and rolls back after the last check.";
+The broker checks a pending transaction with the topic's producers several times, and rolls it back
+after the last check.";
 
-/// List pending transactions: those that no producer has committed or rolled back.
+/// List pending transactions, which no producer has committed or rolled back yet.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct TransactionArgs {
@@ -35,12 +36,12 @@ pub struct TransactionArgs {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// List pending transactions, the oldest first
+    /// List pending transactions, oldest first
     List {
-        /// Only those of this topic
+        /// List only the transactions of this topic
         #[arg(long)]
         topic: Option<String>,
-        /// How many, 1 to 1000
+        /// Maximum number of transactions to list, 1 to 1000
         #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1000))]
         count: u32,
     },
@@ -57,7 +58,7 @@ pub async fn run(args: TransactionArgs) -> Result<(), Failure> {
     }
 }
 
-/// The oldest ones of all broker groups.
+/// Merges the responses of all broker groups and keeps the `count` oldest transactions.
 fn merge(parts: Vec<(String, ListTransactionsResponse)>, count: u32) -> ListTransactionsResponse {
     let mut merged = ListTransactionsResponse::default();
     for (_, part) in parts {

@@ -1,4 +1,4 @@
-//! `raftmq user`.
+//! `raftmq user`: manages the users that clients and admin commands authenticate as.
 
 use clap::Args;
 use clap::Subcommand;
@@ -22,7 +22,7 @@ use crate::exit::Failure;
 use crate::output::OutputArgs;
 use crate::output::Table;
 
-/// Characters of a secret key that is made here.
+/// The length of a generated secret key, in characters.
 const SECRET_KEY_LEN: usize = 32;
 
 const AFTER_HELP: &str = "\
@@ -33,11 +33,11 @@ Examples:
   raftmq user update orders --disabled true
   raftmq user list
 
-Where brokers run with --require-auth, all commands sign in with these variables:
+If brokers run with --require-auth, all commands authenticate with these variables:
   export RAFTMQ_ACCESS_KEY=admin RAFTMQ_SECRET_KEY=...
-As long as there is no super user, this command can create one without them on the machine of a broker.";
+Until a super user exists, this command can create one without credentials on a broker's machine.";
 
-/// Create, change, list and delete users.
+/// Create, update, list and delete users.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct UserArgs {
@@ -53,26 +53,27 @@ pub struct UserArgs {
 enum Verb {
     /// Create a user
     Create {
-        /// Its access key: up to 64 letters, digits and % | - _
+        /// User name, which is also the access key: up to 64 letters, digits and % | - _
         name: String,
-        /// 6 to 256 bytes, or @FILE [default: generated and printed]
+        /// Secret key of 6 to 256 bytes, or @FILE to read it from a file [default: generated and
+        /// printed]
         #[arg(long, value_name = "KEY")]
         secret_key: Option<Hidden>,
-        /// Make it a super user, who may do everything
+        /// Create a super user, who has all permissions
         #[arg(long = "super")]
         is_super: bool,
     },
-    /// Change a user
+    /// Update a user; omitted settings keep their values
     Update {
-        /// The user
+        /// User to update
         name: String,
-        /// The new secret key, or @FILE; the old one stops working
+        /// New secret key, or @FILE to read it from a file; the old key stops working
         #[arg(long, value_name = "KEY")]
         secret_key: Option<Hidden>,
-        /// Whether it is a super user, who may do everything
+        /// Whether the user is a super user, who has all permissions
         #[arg(long = "super", value_name = "BOOL")]
         is_super: Option<bool>,
-        /// Whether it is disabled, and cannot sign in
+        /// Whether the user is disabled and cannot authenticate
         #[arg(long, value_name = "BOOL")]
         disabled: Option<bool>,
     },
@@ -83,7 +84,7 @@ enum Verb {
     },
     /// Delete a user and its policies
     Delete {
-        /// The user
+        /// User to delete
         name: String,
     },
 }
@@ -94,7 +95,7 @@ struct UserView {
     is_super: bool,
     disabled: bool,
     policies: usize,
-    /// Only when it was made here.
+    /// The secret key, present only if this command generated it.
     #[serde(skip_serializing_if = "Option::is_none")]
     secret_key: Option<String>,
 }
@@ -128,7 +129,7 @@ pub async fn run(args: UserArgs) -> Result<(), Failure> {
             let secret = secret.map(|key| Secret { key });
             let request = UpdateUserRequest { name, secret, is_super, disabled };
             let user = admin.call(request, AdminClient::update_user).await?;
-            output.print(&UserView::from(user), |user| format!("user {} is changed", user.name))
+            output.print(&UserView::from(user), |user| format!("user {} is updated", user.name))
         }
         Verb::List { read } => {
             let request = ListUsersRequest { this_node: read.this_node };
@@ -155,9 +156,9 @@ fn created_text(user: &UserView) -> String {
         format!("\n  access key  {}\n  secret key  {key}   (not shown again)", user.name)
     });
     let next = match user.is_super {
-        true => "it may do everything".to_owned(),
+        true => "this super user has all permissions".to_owned(),
         false => {
-            format!("say what it may do: raftmq policy create {} --help", names::quoted(&user.name))
+            format!("grant permissions with: raftmq policy create {} --help", names::quoted(&user.name))
         }
     };
     format!("user {} is created{key}\n{next}", user.name)

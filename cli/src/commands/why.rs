@@ -1,6 +1,7 @@
-//! `raftmq why`: one cause of what an operator sees, and what to type next.
+//! `raftmq why`: finds the most likely cause of a symptom and suggests the next command to run.
 //!
-//! This file gathers figures; the others judge them.
+//! This module collects observations from the cluster. The submodules diagnose them without any
+//! I/O.
 
 mod lag;
 mod not_writable;
@@ -33,20 +34,20 @@ use crate::exit::Exit;
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 
-/// Between two looks, to see what moves.
+/// The interval between the two samples from which rates are computed.
 const APART: Duration = Duration::from_secs(2);
-/// The same for classic clients, which say every 5 s how far they are.
+/// The sample interval for remoting consumers, which commit their offsets only every 5 s.
 const APART_CLASSIC: Duration = Duration::from_secs(6);
-/// The quickest of this many answers counts: what is slow once is something else.
+/// The number of latency probes. The fastest one counts, so that an outlier is ignored.
 const ANSWERS: usize = 3;
 
 const AFTER_HELP: &str = "\
 Examples:
-  raftmq why lag readers            a consumer group is behind
-  raftmq why not-writable orders    nothing can be sent to a topic
-  raftmq why slow                   sends take long";
+  raftmq why lag readers            a consumer group is lagging
+  raftmq why not-writable orders    sends to a topic fail
+  raftmq why slow                   send latency is high";
 
-/// Find the cause of a problem, and the command to type next.
+/// Diagnose a problem and suggest the next command to run.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct WhyArgs {
@@ -62,30 +63,30 @@ pub struct WhyArgs {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Why a consumer group is behind
+    /// Explain why a consumer group is lagging
     Lag {
-        /// The consumer group
+        /// Consumer group to diagnose
         group: String,
     },
-    /// Why messages cannot be sent to a topic
+    /// Explain why messages cannot be sent to a topic
     NotWritable {
-        /// The topic
+        /// Topic to diagnose
         topic: String,
-        /// Also check that this user may send to it; only super users may ask that
+        /// Also check whether this user may send to the topic; only super users can run this check
         #[arg(long, value_name = "NAME")]
         user: Option<String>,
     },
-    /// Why sends take long
+    /// Explain why send latency is high
     Slow,
 }
 
-/// The cause of a problem, and what to do about it.
+/// The diagnosed cause of a problem and the suggested next step.
 #[derive(Debug, Serialize)]
 pub struct Cause {
     cause: String,
-    /// The command to type next.
+    /// The command to run next.
     next: String,
-    /// The evidence for it.
+    /// The evidence for the diagnosis.
     figures: Vec<String>,
 }
 
@@ -120,7 +121,8 @@ fn text(cause: &Cause) -> String {
     format!("{cause}\nnext: {next}\n\nfigures:\n{figures}")
 }
 
-/// Only name servers remember a broker group that is down. Nothing when one group was chosen.
+/// Queries the name servers, because only they remember a broker group that is down. Returns no
+/// observations if `--broker-group` is set.
 async fn of_name_servers(admin: &Admin, endpoints: Vec<String>) -> silent::Figures {
     let mut figures = silent::Figures::default();
     if admin.broker_group().is_some() {
@@ -142,9 +144,9 @@ async fn of_name_servers(admin: &Admin, endpoints: Vec<String>) -> silent::Figur
     figures
 }
 
-/// In the broker group in which it is behind most.
+/// Samples a consumer group twice, in the broker group where its lag is largest.
 async fn of_group(admin: &Admin, name: String) -> Result<lag::Figures, Failure> {
-    // Not every user may look at nodes.
+    // Ignore errors, because not every user may read node status.
     let mut broker_groups = broker_groups(admin).await.unwrap_or_default().into_iter();
     let leaderless = broker_groups.find(|it| cluster::leader(it).is_none());
     if leaderless.is_some() {
@@ -153,7 +155,8 @@ async fn of_group(admin: &Admin, name: String) -> Result<lag::Figures, Failure> 
     let request = DescribeGroupRequest { name, this_node: false };
     let parts = admin.each(request.clone(), AdminClient::describe_group);
     let parts = parts.await?.into_iter();
-    // An ordered topic is in one of them, and the others know no progress.
+    // An ordered topic lives in one broker group, and the others have no progress for it. On a tie,
+    // prefer the broker group that has progress.
     let most = parts
         .max_by_key(|(_, part)| (LagView::of(&part.progress).lag_count, !part.progress.is_empty()));
     let admin = admin.of_part(&most.map_or_else(String::new, |(broker_group, _)| broker_group));
@@ -166,7 +169,7 @@ async fn of_group(admin: &Admin, name: String) -> Result<lag::Figures, Failure> 
     Ok(lag::Figures { leaderless: None, broker_group, before, after, apart: begin.elapsed() })
 }
 
-/// In a broker group that takes no messages now, if there is one.
+/// Samples a topic twice, preferring a broker group that currently rejects sends.
 async fn of_topic(
     admin: &Admin,
     endpoints: Vec<String>,
@@ -180,7 +183,7 @@ async fn of_topic(
     });
     let (part_name, before) = match chosen {
         Ok((part_name, part)) => (part_name, Ok(part)),
-        // Whoever asks may not look at it, which says nothing about the topic.
+        // A permission error concerns the caller and reveals nothing about the topic.
         Err(
             error @ AdminError::Refused {
                 code: tonic::Code::PermissionDenied | tonic::Code::Unauthenticated,
@@ -192,7 +195,7 @@ async fn of_topic(
     let (before, begin) = (Described::from(before), Instant::now());
     let worst = worst_broker_group(admin).await?;
     let admin = admin.of_part(&part_name);
-    // A group without a leader has not said whether it has the topic.
+    // A leaderless broker group could not respond, so it may have the topic.
     let may_have_it = cluster::leader(&worst).is_none() && !before.is_in_one_broker_group();
     let broker_group = match may_have_it || part_name.is_empty() || worst.group == part_name {
         true => worst,
@@ -204,7 +207,7 @@ async fn of_topic(
     }));
     let (routes, ()) = futures::future::join(routes, tokio::time::sleep(APART)).await;
     let after = admin.each(request, AdminClient::describe_topic).await;
-    // One, unless no group had it before.
+    // There is exactly one response, unless no broker group had the topic in the first sample.
     let after = after.map(|parts| parts.into_iter().next().unwrap_or_default().1);
     let after = Described::from(after);
     Ok(not_writable::Figures {
@@ -225,7 +228,8 @@ async fn of_sends(admin: &Admin) -> Result<slow::Figures, Failure> {
         return Ok(slow::Figures { broker_group, ..slow::Figures::default() });
     };
     let from_here = probe::round_trip(&leader).await.ok();
-    // The same question, answered by one node alone, and when a majority has confirmed who leads.
+    // Time the same read with and without leadership confirmation. The difference is the round trip
+    // to a quorum.
     let admin = admin.of_broker_group(broker_group.group.as_str());
     let alone = answer_time(&admin, true).await;
     let confirmed = answer_time(&admin, false).await;
@@ -233,7 +237,8 @@ async fn of_sends(admin: &Admin) -> Result<slow::Figures, Failure> {
     Ok(slow::Figures { from_here, majority, broker_group })
 }
 
-/// The broker group that was chosen, or else the one without a leader or with the slowest disk.
+/// Returns the selected broker group. Without a selection, returns a leaderless group or else the
+/// group with the slowest disk.
 async fn worst_broker_group(admin: &Admin) -> Result<ClusterStatusResponse, Failure> {
     let worst = broker_groups(admin).await?.into_iter().max_by_key(|broker_group| {
         let disk_waits = cluster::statuses(broker_group).map(|status| status.disk_wait_ms);
@@ -241,11 +246,11 @@ async fn worst_broker_group(admin: &Admin) -> Result<ClusterStatusResponse, Fail
     });
     worst.ok_or_else(|| {
         let name = admin.broker_group().unwrap_or_default();
-        Failure::new(Exit::Unavailable, format!("no node of broker group {name} answers"))
+        Failure::new(Exit::Unavailable, format!("no node of broker group {name} is reachable"))
     })
 }
 
-/// All broker groups, or the one that was chosen.
+/// Returns the status of the selected broker group, or of all groups if none is selected.
 async fn broker_groups(admin: &Admin) -> Result<Vec<ClusterStatusResponse>, Failure> {
     let (mut broker_groups, _) = cluster::of_all(admin).await?;
     broker_groups
@@ -257,11 +262,11 @@ async fn answer_time(admin: &Admin, this_node: bool) -> Duration {
     let mut quickest = Duration::MAX;
     for _ in 0..ANSWERS {
         let asked = Instant::now();
-        // No group has this name.
+        // No consumer group has an empty name, so the request does almost no work.
         let request = DescribeGroupRequest { name: String::new(), this_node };
         let answer = admin.call(request, AdminClient::describe_group).await;
         quickest = quickest.min(asked.elapsed());
-        // No answer in time is slow enough.
+        // A request that gets no response is already evidence of slowness, so stop probing.
         if !matches!(answer, Ok(_) | Err(AdminError::Refused { .. })) {
             break;
         }

@@ -1,4 +1,4 @@
-//! The keys of a broker node.
+//! The settings of a broker node, with their validation.
 
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -35,23 +35,26 @@ use super::to_toml;
 use super::without_blanks;
 use crate::exit::Failure;
 
-/// Two ports below and six above it are used as well.
+/// The valid range of the first remoting port. The broker also uses ports from two below it to six
+/// above it.
 const REMOTING_PORTS: RangeInclusive<u16> = 3..=u16::MAX - 6;
 
-/// What a broker node can be told. All unset is a group of one on loopback.
+/// The settings of a broker node. With all of them unset, it forms a single-node broker group on
+/// loopback.
 #[derive(Args, Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct BrokerKeys {
-    /// Name of the cluster that all broker groups belong to [default: DefaultCluster]
+    /// Name of the cluster, which is the same for all its broker groups [default: DefaultCluster]
     #[arg(long, env = "RAFTMQ_CLUSTER", value_name = "NAME")]
     pub cluster: Option<String>,
 
-    /// Name of this broker group [default: broker-a]
+    /// Name of this node's broker group (the nodes that replicate one log) [default: broker-a]
     #[arg(id = "group", long = "group", env = "RAFTMQ_GROUP", value_name = "NAME")]
     #[serde(rename = "group")]
     pub broker_group: Option<String>,
 
-    /// Number of this node in its broker group, 1 or more; never reuse one for another node [default: 1]
+    /// ID of this node within its broker group, 1 or greater; never reuse an ID for another node
+    /// [default: 1]
     #[arg(long, env = "RAFTMQ_NODE_ID", value_name = "NUMBER")]
     pub node_id: Option<u64>,
 
@@ -59,167 +62,187 @@ pub struct BrokerKeys {
     #[arg(long, env = "RAFTMQ_DATA_DIR", value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
 
-    /// Nodes of this broker group and their peer ports, this node included [default: this node alone]
+    /// IDs and peer addresses of the nodes of this broker group, including this node [default: this
+    /// node alone]
     #[arg(long, env = "RAFTMQ_MEMBERS", value_name = "ID=HOST:PORT", value_delimiter = ',')]
     pub members: Option<Vec<String>>,
 
-    /// Where clients connect [default: 127.0.0.1:8081]
+    /// Listen address for producers and consumers [default: 127.0.0.1:8081]
     #[arg(long, env = "RAFTMQ_CLIENT_LISTEN", value_name = "HOST:PORT")]
     pub client_listen: Option<String>,
 
-    /// Where clients reach this node; goes into routes [default: as client_listen]
+    /// Address of this node that is advertised to clients in routes [default: same as
+    /// client_listen]
     #[arg(long, env = "RAFTMQ_CLIENT_ADVERTISE", value_name = "HOST:PORT")]
     pub client_advertise: Option<String>,
 
-    /// First of three ports, 3 apart, for RocketMQ 4 clients; later ones may use client_listen [default: none]
+    /// Listen address for RocketMQ 4 (remoting) clients; the broker serves them on this port,
+    /// port+3 and port+6. Clients of version 5.0 or later can use client_listen instead [default:
+    /// none]
     #[arg(long, env = "RAFTMQ_REMOTING_LISTEN", value_name = "HOST:PORT")]
     pub remoting_listen: Option<String>,
 
-    /// First of these ports as clients reach them, if it is not that of remoting_listen [default: none]
+    /// First remoting port to advertise to clients, if it differs from the port of remoting_listen
+    /// [default: none]
     #[arg(long, env = "RAFTMQ_REMOTING_ADVERTISE_PORT", value_name = "PORT")]
     pub remoting_advertise_port: Option<u16>,
 
-    /// Where the other nodes of the broker group connect [default: 127.0.0.1:8082]
+    /// Listen address for the other nodes of the broker group [default: 127.0.0.1:8082]
     #[arg(long, env = "RAFTMQ_PEER_LISTEN", value_name = "HOST:PORT")]
     pub peer_listen: Option<String>,
 
-    /// Where operators connect [default: 127.0.0.1:8083]
+    /// Listen address for admin commands [default: 127.0.0.1:8083]
     #[arg(long, env = "RAFTMQ_ADMIN_LISTEN", value_name = "HOST:PORT")]
     pub admin_listen: Option<String>,
 
-    /// Where browsers, metrics and probes are served [default: 127.0.0.1:8084]
+    /// Listen address for the web console, metrics and health probes [default: 127.0.0.1:8084]
     #[arg(long, env = "RAFTMQ_HTTP_LISTEN", value_name = "HOST:PORT")]
     pub http_listen: Option<String>,
 
-    /// All name servers [default: none]
+    /// Addresses of all name servers [default: none]
     #[arg(long, env = "RAFTMQ_NAME_SERVERS", value_name = "HOST:PORT", value_delimiter = ',')]
     pub name_servers: Option<Vec<String>>,
 
-    /// Where the certificate comes from [default: self-signed]
+    /// TLS mode, which selects the source of the server certificate [default: self-signed]
     #[arg(long, env = "RAFTMQ_TLS", value_enum, value_name = "MODE")]
     pub tls: Option<TlsMode>,
 
-    /// PEM file with the certificate chain [default: none]
+    /// PEM file with the server's certificate chain [default: none]
     #[arg(long, env = "RAFTMQ_TLS_CERTIFICATE", value_name = "FILE")]
     pub tls_certificate: Option<PathBuf>,
 
-    /// PEM file with the private key [default: none]
+    /// PEM file with the server's private key [default: none]
     #[arg(long, env = "RAFTMQ_TLS_KEY", value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
 
-    /// PEM file with the CA whose certificates other servers and operators must have [default: none]
+    /// PEM file with the CA certificate that the certificates of other servers and admins are
+    /// verified against [default: none]
     #[arg(long, env = "RAFTMQ_TLS_CA", value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
 
-    /// Who may connect without TLS [default: clients with tls_ca, everybody without]
-    #[arg(long, env = "RAFTMQ_PLAINTEXT", value_enum, value_name = "WHO")]
+    /// Callers that may connect without TLS [default: clients if tls_ca is set, otherwise
+    /// everybody]
+    #[arg(long, env = "RAFTMQ_PLAINTEXT", value_enum, value_name = "MODE")]
     pub plaintext: Option<PlaintextMode>,
 
-    /// What must be on the disks of a majority before a message is acknowledged [default: sync]
+    /// Flush mode: acknowledge a message once a quorum has it on disk (sync) or in memory (async)
+    /// [default: sync]
     #[arg(long, env = "RAFTMQ_FLUSH", value_enum, value_name = "MODE")]
     pub flush: Option<Flush>,
 
-    /// Size at which a segment of the commit log is closed, at most 1/64 of the disk [default: 67108864]
+    /// Size at which a commit log segment is closed, capped at 1/64 of the disk size [default:
+    /// 67108864]
     #[arg(long, env = "RAFTMQ_SEGMENT_BYTES", value_name = "BYTES")]
     pub segment_bytes: Option<u64>,
 
-    /// How long messages are kept, whether consumed or not; 0 is no limit [default: 259200000]
+    /// Retention time of messages, whether consumed or not; 0 means unlimited [default: 259200000]
     #[arg(long, env = "RAFTMQ_RETENTION_MS", value_name = "MS")]
     pub retention_ms: Option<u64>,
 
-    /// Maximum size of the commit log, from which the oldest messages are deleted; 0 is no limit [default: 0]
+    /// Maximum size of the commit log, above which the oldest messages are deleted; 0 means
+    /// unlimited [default: 0]
     #[arg(long, env = "RAFTMQ_RETENTION_BYTES", value_name = "BYTES")]
     pub retention_bytes: Option<u64>,
 
-    /// Interval at which old messages are deleted [default: 30000]
+    /// Interval between retention runs, which delete old messages [default: 30000]
     #[arg(long, env = "RAFTMQ_RETENTION_INTERVAL_MS", value_name = "MS")]
     pub retention_interval_ms: Option<u64>,
 
-    /// Maximum rate at which this node sends data to one that joins or is far behind; 0 is no limit [default: 104857600]
+    /// Maximum rate at which this node sends data to a node that is joining or far behind; 0 means
+    /// unlimited [default: 104857600]
     #[arg(long, env = "RAFTMQ_TRANSFER_BYTES_PER_SECOND", value_name = "BYTES")]
     pub transfer_bytes_per_second: Option<u64>,
 
-    /// Time in which the whole commit log is read once, to find damage [default: 604800000]
+    /// Time over which the scrubber reads the whole commit log once to detect corruption [default:
+    /// 604800000]
     #[arg(long, env = "RAFTMQ_SCRUB_INTERVAL_MS", value_name = "MS")]
     pub scrub_interval_ms: Option<u64>,
 
-    /// Tiered storage for old messages: a directory, or a URL such as s3://bucket/folder [default: none]
-    #[arg(long, env = "RAFTMQ_TIER_TO", value_name = "PLACE")]
+    /// Location of tiered storage for old messages: a directory, or a URL such as
+    /// s3://bucket/folder [default: none]
+    #[arg(long, env = "RAFTMQ_TIER_TO", value_name = "LOCATION")]
     pub tier_to: Option<String>,
 
-    /// Age at which messages move to tier_to; 0: as soon as their segment is closed [default: 86400000]
+    /// Age at which messages move to tiered storage; 0 moves them as soon as their segment is
+    /// closed [default: 86400000]
     #[arg(long, env = "RAFTMQ_TIER_AFTER_MS", value_name = "MS")]
     pub tier_after_ms: Option<u64>,
 
-    /// Memory for messages that were read from tier_to; 0: only the last object, and none is fetched in advance [default: 268435456]
+    /// Size of the memory cache for messages read from tiered storage; 0 keeps only the last object
+    /// and disables prefetching [default: 268435456]
     #[arg(long, env = "RAFTMQ_TIER_CACHE_BYTES", value_name = "BYTES")]
     pub tier_cache_bytes: Option<u64>,
 
-    /// Time until a producer is first asked about its transaction, unless the message sets one [default: 6000]
+    /// Delay before the first transaction check is sent to the producer, unless the message sets
+    /// its own [default: 6000]
     #[arg(long, env = "RAFTMQ_TRANSACTION_TIMEOUT_MS", value_name = "MS")]
     pub transaction_timeout_ms: Option<u64>,
 
-    /// Interval at which a producer is asked again [default: 30000]
+    /// Interval between checks of an undecided transaction [default: 30000]
     #[arg(long, env = "RAFTMQ_TRANSACTION_CHECK_INTERVAL_MS", value_name = "MS")]
     pub transaction_check_interval_ms: Option<u64>,
 
-    /// How many times a producer is asked before its transaction is rolled back; 0 is no limit [default: 15]
+    /// Maximum number of transaction checks before the transaction is rolled back; 0 means
+    /// unlimited [default: 15]
     #[arg(long, env = "RAFTMQ_TRANSACTION_CHECK_MAX", value_name = "COUNT")]
     pub transaction_check_max: Option<u32>,
 
-    /// How far ahead a message may be delayed [default: 315360000000]
+    /// Maximum delay of a delayed message [default: 315360000000]
     #[arg(long, env = "RAFTMQ_DELAY_MAX_MS", value_name = "MS")]
     pub delay_max_ms: Option<u64>,
 
-    /// Create topics that do not exist when they are first used [default: false]
+    /// Create topics automatically on first use [default: false]
     #[arg(long, env = "RAFTMQ_AUTO_CREATE_TOPICS", value_name = "BOOL", num_args = 0..=1,
           require_equals = true, default_missing_value = "true")]
     pub auto_create_topics: Option<bool>,
 
-    /// Create consumer groups that do not exist when they are first used [default: false]
+    /// Create consumer groups automatically on first use [default: false]
     #[arg(long, env = "RAFTMQ_AUTO_CREATE_GROUPS", value_name = "BOOL", num_args = 0..=1,
           require_equals = true, default_missing_value = "true")]
     pub auto_create_groups: Option<bool>,
 
-    /// Clients and operators must sign in, and may do what their policies allow [default: false]
+    /// Require clients and admins to authenticate, and enforce their access policies [default:
+    /// false]
     #[arg(long, env = "RAFTMQ_REQUIRE_AUTH", value_name = "BOOL", num_args = 0..=1,
           require_equals = true, default_missing_value = "true")]
     pub require_auth: Option<bool>,
 
-    /// Super user to create when there is none; @FILE reads it from a file [default: none]
+    /// Super user to create if none exists; @FILE reads the value from a file [default: none]
     #[arg(long, env = "RAFTMQ_FIRST_USER", value_name = "NAME:SECRET_KEY", hide_env_values = true)]
     #[serde(skip_serializing)]
     pub first_user: Option<Hidden>,
 
-    /// Highest feature level that this node uses; set that of an older version to be able to go back to it [default: 1]
+    /// Highest feature level that this node uses; set it to the level of an older version to keep a
+    /// downgrade to that version possible [default: 1]
     #[arg(long, env = "RAFTMQ_FEATURE_LEVEL", value_name = "LEVEL")]
     pub feature_level: Option<u32>,
 
-    /// Interval of a leader's heartbeats [default: 150]
+    /// Interval between the leader's Raft heartbeats [default: 150]
     #[arg(long, env = "RAFTMQ_HEARTBEAT_MS", value_name = "MS")]
     pub heartbeat_ms: Option<u64>,
 
-    /// Shortest time from the end of a leader's lease until a follower stands for election [default: 450]
+    /// Minimum election timeout, counted from the expiry of the leader lease until a follower
+    /// starts an election [default: 450]
     #[arg(long, env = "RAFTMQ_ELECTION_MIN_MS", value_name = "MS")]
     pub election_min_ms: Option<u64>,
 
-    /// Longest such time, and the length of a leader's lease [default: 750]
+    /// Maximum election timeout, which is also the leader lease duration [default: 750]
     #[arg(long, env = "RAFTMQ_ELECTION_MAX_MS", value_name = "MS")]
     pub election_max_ms: Option<u64>,
 }
 
-/// What must have happened before a message is acknowledged.
+/// The durability that a message must reach before it is acknowledged.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Flush {
-    /// On the disks of a majority
+    /// Acknowledge once a quorum has the message on disk
     Sync,
-    /// In the memory of a majority, on disk a moment later
+    /// Acknowledge once a quorum has the message in memory; it is flushed shortly afterwards
     Async,
 }
 
 impl BrokerKeys {
-    /// These keys over those in the file.
+    /// Fills the unset settings from the configuration file.
     pub fn with_file(self, from: &ConfigArgs) -> Result<Self, Failure> {
         let file: Self = read_file(from.config.as_deref())?;
         Ok(first_set!(self, file;
@@ -235,7 +258,7 @@ impl BrokerKeys {
         ))
     }
 
-    /// Fills in the defaults and checks what can be checked without starting.
+    /// Applies the defaults and validates everything that can be checked without starting the node.
     pub fn into_config(self) -> Result<Config, Failure> {
         let data_dir = self.data_dir.unwrap_or_else(|| PathBuf::from("./data"));
         let defaults = Config::single(data_dir);
@@ -301,7 +324,7 @@ impl BrokerKeys {
         Ok(config)
     }
 
-    /// Every key spelled out, but for `first_user`, which would show its secret key.
+    /// Converts `config` back to settings. Omits `first_user`, which contains a secret key.
     pub fn of(config: &Config) -> Self {
         let (tls, [tls_certificate, tls_key, tls_ca]) = super::tls_keys(&config.tls);
         let member = |member: &Member| format!("{}={}", member.node_id, member.peer_address);
@@ -363,35 +386,37 @@ impl Flush {
     }
 }
 
-/// The configuration as TOML, every key spelled out.
+/// Serializes the configuration as TOML, including default values.
 pub fn to_file(config: &Config) -> Result<String, Failure> {
     to_toml(&BrokerKeys::of(config))
 }
 
-/// At most `i64::MAX`, the largest number in a TOML file: a larger one would overflow when it is added to a time.
+/// Converts optional milliseconds to a duration, capped at `i64::MAX`, the largest TOML integer. A
+/// larger value would overflow when added to a timestamp.
 fn ms(value: Option<u64>, default: Duration) -> Duration {
     value.map_or(default, |ms| Duration::from_millis(ms.min(i64::MAX as u64)))
 }
 
 fn first_user(text: &Hidden) -> Result<Credentials, Failure> {
-    let wrong = |problem: String| Failure::usage(format!("first_user is wrong: {problem}"));
+    let wrong = |problem: String| Failure::usage(format!("invalid first_user: {problem}"));
     let user: Credentials = text.read()?.parse().map_err(|it: &str| wrong(it.to_owned()))?;
     names::user(&user.access_key).map_err(|error| wrong(error.to_string()))?;
     match (SECRET_KEY_BYTES_MIN..=SECRET_KEY_BYTES_MAX).contains(&user.secret_key.len()) {
         true => Ok(user),
         false => Err(wrong(format!(
-            "its secret key must have {SECRET_KEY_BYTES_MIN} to {SECRET_KEY_BYTES_MAX} bytes"
+            "the secret key must be {SECRET_KEY_BYTES_MIN} to {SECRET_KEY_BYTES_MAX} bytes long"
         ))),
     }
 }
 
-/// What clients are told to connect to.
+/// Returns the address to advertise to clients, which defaults to `listen`. Rejects wildcard hosts
+/// and port 0.
 fn advertised(configured: Option<String>, listen: &str) -> Result<String, Failure> {
     let advertise = configured.unwrap_or_else(|| listen.to_owned());
     if is_wildcard(host("client_advertise", &advertise)?) || advertise.ends_with(":0") {
         let message = format!("clients cannot connect to {advertise}");
         return Err(Failure::usage(message).hint(
-            "set client_advertise to the host and port under which clients reach this node",
+            "set client_advertise to the host and port at which clients can reach this node",
         ));
     }
     Ok(advertise)
@@ -400,29 +425,32 @@ fn advertised(configured: Option<String>, listen: &str) -> Result<String, Failur
 fn parse_members(members: &[String], node_id: u64) -> Result<Vec<Member>, Failure> {
     let mut parsed: Vec<Member> = Vec::new();
     for text in members {
-        let wrong = || Failure::usage(format!("members has {text:?}, write ID=HOST:PORT"));
+        let wrong =
+            || Failure::usage(format!("invalid members entry {text:?}: expected ID=HOST:PORT"));
         let (id, address) = text.split_once('=').ok_or_else(wrong)?;
         let member = Member {
             node_id: id.trim().parse().map_err(|_| wrong())?,
             peer_address: address.trim().to_owned(),
         };
         if is_wildcard(host("members", &member.peer_address)?) {
-            let message = format!("members has {text:?}, which nobody can connect to");
+            let message =
+                format!("invalid members entry {text:?}: peers cannot reach a wildcard address");
             return Err(Failure::usage(message));
         }
         if parsed.iter().any(|other| other.node_id == member.node_id) {
-            return Err(Failure::usage(format!("members has node {id} twice")));
+            return Err(Failure::usage(format!("members lists node {id} twice")));
         }
         parsed.push(member);
     }
     if !parsed.iter().any(|member| member.node_id == node_id) {
-        let message = format!("members has no node {node_id}, which is this node (node_id)");
+        let message = format!("members does not include this node (node_id {node_id})");
         return Err(Failure::usage(message));
     }
     Ok(parsed)
 }
 
-/// A group of one: its peer port under the host by which clients know it, so that others can join.
+/// Returns the only member of a single-node broker group. A wildcard peer host is replaced with the
+/// advertised client host, so that other nodes can join later.
 fn alone(node_id: u64, client_advertise: &str, peer_listen: &str) -> Result<Member, Failure> {
     let peer_host = host("peer_listen", peer_listen)?;
     let peer_address = match is_wildcard(peer_host) {
@@ -437,12 +465,12 @@ fn alone(node_id: u64, client_advertise: &str, peer_listen: &str) -> Result<Memb
 
 fn check(config: &Config) -> Result<(), Failure> {
     if config.node_id == 0 {
-        return Err(Failure::usage("node_id is 0, nodes are counted from 1"));
+        return Err(Failure::usage("node_id is 0; it must be 1 or greater"));
     }
-    // No name server takes such a group, and a group keeps its name.
+    // Name servers reject an empty name, and a broker group cannot be renamed later.
     for (key, name) in [("cluster", &config.cluster), ("group", &config.broker_group)] {
         if name.trim().is_empty() {
-            return Err(Failure::usage(format!("{key} is empty, it must be a name")));
+            return Err(Failure::usage(format!("{key} is empty; set it to a name")));
         }
     }
     for (key, address) in [
@@ -466,20 +494,21 @@ fn check(config: &Config) -> Result<(), Failure> {
         if port.is_some_and(|port| !REMOTING_PORTS.contains(&port)) {
             let (first, last) = REMOTING_PORTS.into_inner();
             let text = format!(
-                "the port of {key} must be {first} to {last}: others next to it are used too"
+                "the port of {key} must be between {first} and {last}, because adjacent ports are \
+                 also used"
             );
             return Err(Failure::usage(text));
         }
     }
     if config.remoting_advertise_port.is_some() && config.remoting_listen.is_none() {
-        return Err(Failure::usage("remoting_advertise_port needs remoting_listen"));
+        return Err(Failure::usage("remoting_advertise_port requires remoting_listen"));
     }
     let open_ports = config.open_ports();
     if config.require_auth && config.plaintext.is_none() && !open_ports.is_empty() {
-        let text = format!("require_auth is of no use: {}", open_ports.join("; "));
+        let text = format!("require_auth can be bypassed: {}", open_ports.join("; "));
         return Err(Failure::usage(text).hint(
-            "set tls_ca, for which `raftmq init-security` makes the certificates; or plaintext = \"everybody\" if \
-             the network is protected by other means",
+            "set tls_ca (`raftmq init-security` generates the certificates), or set \
+             plaintext = \"everybody\" if the network is protected by other means",
         ));
     }
     if config.feature_level == 0 {
@@ -489,11 +518,11 @@ fn check(config: &Config) -> Result<(), Failure> {
     if config.feature_level > highest_level {
         let version = env!("CARGO_PKG_VERSION");
         return Err(Failure::usage(format!(
-            "feature_level is {}, and raftmq {version} has {FEATURE_LEVEL} at the most",
+            "feature_level is {}, but raftmq {version} supports at most {FEATURE_LEVEL}",
             config.feature_level
         )));
     }
-    // 0 is no bound where the help says so. Here it could only be a mistake.
+    // For some other settings 0 means unlimited. For these it can only be a mistake.
     for (key, is_zero) in [
         ("segment_bytes", config.segment_bytes == 0),
         ("retention_interval_ms", config.retention_interval.is_zero()),
@@ -503,13 +532,14 @@ fn check(config: &Config) -> Result<(), Failure> {
         ("delay_max_ms", config.delay_max.is_zero()),
     ] {
         if is_zero {
-            return Err(Failure::usage(format!("{key} is 0, it must be 1 or more")));
+            return Err(Failure::usage(format!("{key} is 0; it must be 1 or greater")));
         }
     }
     let Timing { heartbeat, election_min, election_max } = config.timing;
     if !(Duration::ZERO < heartbeat && heartbeat < election_min && election_min < election_max) {
         return Err(Failure::usage(format!(
-            "heartbeat_ms {}, election_min_ms {} and election_max_ms {} must grow in this order",
+            "heartbeat_ms ({}), election_min_ms ({}) and election_max_ms ({}) must be positive and \
+             strictly increasing",
             heartbeat.as_millis(),
             election_min.as_millis(),
             election_max.as_millis()
@@ -547,10 +577,10 @@ mod tests {
         let config = BrokerKeys::default().into_config().unwrap();
         let printed = to_file(&config).unwrap();
         assert_eq!(printed, to_file(&Config::single("./data".into())).unwrap());
-        // The one default that is said in words.
+        // The help text describes this default in words.
         let documented = printed.replace(
             "client_advertise = \"127.0.0.1:8081\"",
-            "client_advertise = \"as client_listen\"",
+            "client_advertise = \"same as client_listen\"",
         );
         super::super::assert_documented::<BrokerKeys>(&documented);
     }
@@ -608,7 +638,8 @@ mod tests {
         assert!(printed.contains("members = [\"1=a:1\", \"2=b:2\", \"3=c:3\"]"), "{printed}");
     }
 
-    /// Otherwise a transaction whose producer is never to be asked again would be asked about and rolled back at once.
+    /// On overflow, a transaction that should never be checked again would be checked and rolled
+    /// back immediately.
     #[test]
     fn the_longest_interval_ends_after_all_times() {
         let config = config(&["--transaction-check-interval-ms=18446744073709551615"]).unwrap();
@@ -649,15 +680,15 @@ mod tests {
             ("x=a:1", "ID=HOST:PORT"),
             ("1=a", "host:port"),
             ("1=a:1,1=b:2", "twice"),
-            ("2=a:1", "no node 1"),
-            ("1=0.0.0.0:1", "nobody can connect"),
+            ("2=a:1", "does not include this node (node_id 1)"),
+            ("1=0.0.0.0:1", "wildcard address"),
         ] {
             let error = config(&[&format!("--members={members}")]).unwrap_err();
             assert!(error.contains(problem), "{members}: {error}");
         }
     }
 
-    /// An empty variable would give a group that no client ever finds.
+    /// An empty environment variable would create a broker group that no client can find.
     #[test]
     fn clusters_and_groups_have_names() {
         for key in ["cluster", "group"] {
@@ -672,7 +703,7 @@ mod tests {
         let error = with_level(0).unwrap_err();
         assert!(error.contains("the lowest feature level is 1"), "{error}");
         let error = with_level(TEST_FEATURE_LEVEL + 1).unwrap_err();
-        assert!(error.contains(&format!("has {FEATURE_LEVEL} at the most")), "{error}");
+        assert!(error.contains(&format!("supports at most {FEATURE_LEVEL}")), "{error}");
         assert_eq!(with_level(FEATURE_LEVEL).unwrap().feature_level, FEATURE_LEVEL);
         assert_eq!(with_level(TEST_FEATURE_LEVEL).is_ok(), cfg!(debug_assertions));
         assert_eq!(config(&[]).unwrap().feature_level, FEATURE_LEVEL);
@@ -724,12 +755,12 @@ mod tests {
         for wrong in ["admin", "admin:", "admin:short", "a b:secret", "@/no/such/file"] {
             assert!(config(&[&format!("--first-user={wrong}")]).is_err(), "{wrong}");
         }
-        // Without quotes it is no TOML, and only the flag has a hyphen.
+        // The first line is invalid TOML (no quotes). The second uses the flag's hyphenated name.
         for line in ["first_user = x:secret:key", "first-user = 'x:secret:key'"] {
             std::fs::write(file.path(), format!("node_id = 1\n{line}")).unwrap();
             let from = ConfigArgs { config: Some(file.path().to_owned()), print_config: false };
             let error = BrokerKeys::default().with_file(&from).unwrap_err().to_string();
-            assert!(error.contains("is wrong in line 2: "), "{error}");
+            assert!(error.contains("is invalid at line 2: "), "{error}");
             assert!(!error.contains("secret:key"), "{error}");
         }
     }
@@ -744,7 +775,7 @@ mod tests {
         assert_eq!(with(&["--plaintext=everybody"]).open_ports().len(), 1);
         let files = ["--tls-certificate=a", "--tls-key=b", "--tls-ca=c"];
         assert!(with(&files).open_ports().is_empty());
-        // Without users, clients and operators come in as well.
+        // Without authentication, exposed client and admin ports count as open too.
         let open = ["--admin-listen=10.0.0.1:1", "--peer-listen=[::1]:1"];
         assert_eq!(
             config(&open).unwrap().open_ports(),
@@ -765,7 +796,7 @@ mod tests {
     #[test]
     fn times_must_grow() {
         let error = config(&["--heartbeat-ms=450"]).unwrap_err();
-        assert!(error.contains("must grow in this order"), "{error}");
+        assert!(error.contains("strictly increasing"), "{error}");
         assert!(config(&["--node-id=0", "--members=0=a:1"]).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! The keys of a name server.
+//! The settings of a name server.
 
 use std::path::PathBuf;
 
@@ -20,49 +20,54 @@ use super::to_toml;
 use super::without_blanks;
 use crate::exit::Failure;
 
-/// What a name server can be told. All unset is a name server on loopback.
+/// The settings of a name server. With all of them unset, it listens on loopback.
 #[derive(Args, Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct NamesrvKeys {
-    /// Where clients ask for routes and brokers register [default: 127.0.0.1:8081]
+    /// Listen address for route queries from clients and for broker registration [default:
+    /// 127.0.0.1:8081]
     #[arg(long, env = "RAFTMQ_LISTEN", value_name = "HOST:PORT")]
     pub listen: Option<String>,
 
-    /// Another port for RocketMQ 4 clients, who may also come to listen [default: none]
+    /// Additional listen address for RocketMQ 4 (remoting) clients, which can also use the address
+    /// in `listen` [default: none]
     #[arg(long, env = "RAFTMQ_REMOTING_LISTEN", value_name = "HOST:PORT")]
     pub remoting_listen: Option<String>,
 
-    /// Where metrics and probes are served [default: 127.0.0.1:8080]
+    /// Listen address for metrics and health probes [default: 127.0.0.1:8080]
     #[arg(long, env = "RAFTMQ_HTTP_LISTEN", value_name = "HOST:PORT")]
     pub http_listen: Option<String>,
 
-    /// Where the certificate comes from [default: self-signed]
+    /// TLS mode, which selects the source of the server certificate [default: self-signed]
     #[arg(long, env = "RAFTMQ_TLS", value_enum, value_name = "MODE")]
     pub tls: Option<TlsMode>,
 
-    /// PEM file with the certificate chain [default: none]
+    /// PEM file with the server's certificate chain [default: none]
     #[arg(long, env = "RAFTMQ_TLS_CERTIFICATE", value_name = "FILE")]
     pub tls_certificate: Option<PathBuf>,
 
-    /// PEM file with the private key [default: none]
+    /// PEM file with the server's private key [default: none]
     #[arg(long, env = "RAFTMQ_TLS_KEY", value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
 
-    /// PEM file with the CA whose certificates brokers must have [default: none]
+    /// PEM file with the CA certificate that brokers' certificates are verified against [default:
+    /// none]
     #[arg(long, env = "RAFTMQ_TLS_CA", value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
 
-    /// Who may connect without TLS [default: clients with tls_ca, everybody without]
-    #[arg(long, env = "RAFTMQ_PLAINTEXT", value_enum, value_name = "WHO")]
+    /// Callers that may connect without TLS [default: clients if tls_ca is set, otherwise
+    /// everybody]
+    #[arg(long, env = "RAFTMQ_PLAINTEXT", value_enum, value_name = "MODE")]
     pub plaintext: Option<PlaintextMode>,
 
-    /// Names in a self-signed certificate [default: localhost and the host of listen]
+    /// Subject alternative names of the self-signed certificate [default: localhost and the host of
+    /// listen]
     #[arg(long, env = "RAFTMQ_TLS_NAMES", value_name = "NAME", value_delimiter = ',')]
     pub tls_names: Option<Vec<String>>,
 }
 
 impl NamesrvKeys {
-    /// These keys over those in the file.
+    /// Fills the unset settings from the configuration file.
     pub fn with_file(self, from: &ConfigArgs) -> Result<Self, Failure> {
         let file: Self = read_file(from.config.as_deref())?;
         Ok(
@@ -70,7 +75,8 @@ impl NamesrvKeys {
         )
     }
 
-    /// Fills in the defaults and checks what can be checked without starting.
+    /// Applies the defaults and validates everything that can be checked without starting the
+    /// server.
     pub fn into_config(self) -> Result<Config, Failure> {
         let defaults = Config::default();
         let listen = listenable(self.listen.unwrap_or(defaults.listen));
@@ -93,7 +99,7 @@ impl NamesrvKeys {
     }
 }
 
-/// The configuration as TOML, every key spelled out.
+/// Serializes the configuration as TOML, including default values.
 pub fn to_file(config: &Config) -> Result<String, Failure> {
     let (mode, [certificate, key, ca]) = super::tls_keys(&config.tls);
     to_toml(&NamesrvKeys {

@@ -1,8 +1,10 @@
-//! The settings of a running broker, as operators see and change them.
+//! The settings of a running broker, as served to `raftmq config show` and `raftmq config set`.
 //!
-//! A restart has the same flags and environment variables, and rereads the file.
+//! To predict the values after a restart, this module assumes the same flags and environment
+//! variables, and reads the configuration file again.
 //!
-//! Invariant: no secret key is told. `first_user` is left out, and so is what an unreadable file holds.
+//! Invariant: no response contains a secret key. `first_user` is omitted, and so are the parse
+//! errors of an invalid file, which could quote its contents.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,7 +29,8 @@ use super::BrokerKeys;
 use super::ConfigArgs;
 use crate::logging;
 
-/// Arguments whose values come from environment variables. To be parsed before those that take the values away.
+/// The ids of the arguments whose values come from environment variables. Flatten it before the
+/// settings struct, because clap removes values from the matches as it parses them.
 #[derive(Clone, Debug, Default)]
 pub struct FromVariables(BTreeSet<String>);
 
@@ -54,16 +57,16 @@ impl Args for FromVariables {
     }
 }
 
-/// Can change while the node runs, as the log level can.
+/// The only setting other than the log level that can be changed at run time.
 const TRANSFER_RATE: &str = "transfer_bytes_per_second";
 
-/// The settings of one broker of this process.
+/// The settings of one broker in this process, with the source of each value.
 #[derive(Debug)]
 pub struct Running {
-    /// In flags and environment variables.
+    /// The values from flags and environment variables.
     given: BrokerKeys,
     from: ConfigArgs,
-    /// As they were at the start.
+    /// The settings at startup.
     settings: Vec<Setting>,
     transfer_rate: Arc<AtomicU64>,
 }
@@ -94,7 +97,8 @@ impl Running {
         Self { given, from, settings, transfer_rate: config.transfer_bytes_per_second.clone() }
     }
 
-    /// Of a broker of `raftmq dev`, whose own flags decide.
+    /// Creates the settings of a `raftmq dev` broker. Every non-default value is attributed to a
+    /// flag, because `dev` derives the configuration from its own flags.
     pub fn of_dev(config: &Config) -> Self {
         let defaults = fields(&BrokerKeys::of(&Config::single("./data".into())));
         let mut given = fields(&BrokerKeys::of(config));
@@ -103,7 +107,7 @@ impl Running {
         Self::new(given, &FromVariables::default(), ConfigArgs::default(), config)
     }
 
-    /// A setting that was `first` at the start.
+    /// Returns the current state of a setting, given its state at startup.
     fn now(&self, first: &Setting) -> Setting {
         let rate = self.transfer_rate.load(Relaxed).to_string();
         match first.key == TRANSFER_RATE && first.value != rate {
@@ -112,13 +116,16 @@ impl Running {
         }
     }
 
-    /// The keys as a restart would have them, or why it would fail.
+    /// Returns the values that a restart would load, or the reason why it would fail.
     fn after_restart(&self) -> Result<Fields, String> {
         let file = self.from.config.as_ref().map(|file| file.display().to_string());
         let keys = self.given.clone().with_file(&self.from).map_err(|_| {
             let file = file.unwrap_or_default();
             let word = names::quoted(&file);
-            format!("{file} is wrong: on its machine, `raftmq broker --config {word} --print-config` says where")
+            format!(
+                "{file} is invalid; for details, run `raftmq broker --config {word} \
+                 --print-config` on that machine"
+            )
         });
         let config = keys?.into_config().map_err(|failure| failure.to_string())?;
         config.tls.check().map_err(|error| error.to_string())?;
@@ -146,14 +153,16 @@ impl Settings for Running {
         match key {
             logging::LOG_LEVEL => logging::set_level(value)?,
             TRANSFER_RATE => {
-                let wrong = |_| format!("{value:?} is not a number of bytes; 0 is no limit");
+                let wrong =
+                    |_| format!("invalid rate {value:?}: expected bytes per second (0: unlimited)");
                 let rate: u64 = value.parse().map_err(wrong)?;
                 self.transfer_rate.store(rate, Relaxed);
             }
             _ => {
                 return Err(format!(
-                    "{key:?} cannot change while a node runs, only {} and {TRANSFER_RATE} can: `raftmq config show` \
-                     lists the others, which change with the configuration of the node and a restart",
+                    "{key:?} cannot be changed at run time, only {} and {TRANSFER_RATE} can; \
+                     `raftmq config show` lists the others, which require a configuration change \
+                     and a restart",
                     logging::LOG_LEVEL
                 ));
             }
@@ -163,13 +172,13 @@ impl Settings for Running {
     }
 }
 
-/// Keys with their values; null for a key without a value.
+/// Setting values by name. An unset setting is null.
 type Fields = Map<String, Value>;
 
 fn fields(keys: &BrokerKeys) -> Fields {
     match serde_json::to_value(keys) {
         Ok(Value::Object(fields)) => fields,
-        // A path that is no text.
+        // Serialization fails if a path is not valid UTF-8.
         _ => Fields::new(),
     }
 }

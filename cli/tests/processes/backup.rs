@@ -1,4 +1,4 @@
-//! Groups that begin with the data of another one: from a backup, or from the node that is left.
+//! Tests that create a new broker group from a backup, or from the last surviving node of a group.
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -27,20 +27,20 @@ fn a_group_is_backed_up_under_load_and_comes_back_with_every_message_and_offset(
 
     cluster.ok("topic create load");
     let back_up = || {
-        wait_for("there is load", || (messages(&cluster, "load").len() > 100).then_some(()));
+        wait_for("the load is running", || (messages(&cluster, "load").len() > 100).then_some(()));
         let before = messages(&cluster, "load");
         let of = |node: usize, field: &str| {
-            wait_for("the node answers", || cluster.status_of(node)?[field].as_u64())
+            wait_for("the node responds", || cluster.status_of(node)?[field].as_u64())
         };
-        // A backup has what its follower has applied.
+        // A backup contains only the entries that the follower serving it has applied.
         let applied = || (0..3).map(|node| of(node, "applied_index"));
         let index = applied().max();
-        wait_for("all have it", || (applied().min() >= index).then_some(()));
+        wait_for("all nodes have caught up", || (applied().min() >= index).then_some(()));
         let term = of(0, "term");
         let made = cluster.ok(&format!("backup create {place}"));
         let leader = cluster.leader();
         let by_follower = made["node_id"] != cluster.nodes[leader].id;
-        assert!(by_follower || of(leader, "term") != term, "a follower has more time");
+        assert!(by_follower || of(leader, "term") != term, "a follower must serve the backup");
         (before, made)
     };
     let (before, made) = std::thread::scope(|scope| {
@@ -55,20 +55,20 @@ fn a_group_is_backed_up_under_load_and_comes_back_with_every_message_and_offset(
     let name = made["name"].as_str().unwrap();
     let mut restored = restore(&cluster, &format!("{place} --backup {name}"));
     let (after, all) = (messages(&restored, "load"), messages(&cluster, "load"));
-    assert!(before.iter().all(|message| after.contains(message)), "something is missing");
-    assert!(after.iter().all(|message| all.contains(message)), "something is new");
+    assert!(before.iter().all(|message| after.contains(message)), "a message is missing");
+    assert!(after.iter().all(|message| all.contains(message)), "a message is unexpected");
     assert_eq!(messages(&restored, "t"), messages(&cluster, "t"));
     let lag =
         |cluster: &Cluster| cluster.ok("group describe readers")["total"]["lag_count"].clone();
     assert_eq!((lag(&restored), lag(&cluster)), (2.into(), 2.into()));
 
-    // Nobody takes it for the old one.
+    // The restored group has a new id, so it cannot be mistaken for the original.
     assert_ne!(restored.broker_group_of(0)["group_id"], cluster.broker_group_of(0)["group_id"]);
     let has_backup = |cluster: &Cluster| {
         let metrics = cluster.nodes[0].http_get("/metrics");
         metrics.contains("\nraftmq_backup_age_seconds{")
     };
-    wait_for("the backup is on record", || has_backup(&cluster).then_some(()));
+    wait_for("the backup is recorded", || has_backup(&cluster).then_some(()));
     assert!(!has_backup(&restored));
 
     drop(cluster);
@@ -85,7 +85,7 @@ fn an_interrupted_backup_is_none_the_next_copies_what_is_new_and_damage_is_found
     let list = || cluster.ok(&format!("backup list {place}")).as_array().unwrap().len();
 
     let mut interrupted = spawn(cluster.command(&format!("{create} --bytes-per-second 20000")));
-    wait_for("it has begun", || (bytes_in(&place) > 0).then_some(()));
+    wait_for("the backup has started", || (bytes_in(&place) > 0).then_some(()));
     interrupted.kill().unwrap();
     interrupted.wait().unwrap();
     assert_eq!(list(), 0);
@@ -105,10 +105,10 @@ fn an_interrupted_backup_is_none_the_next_copies_what_is_new_and_damage_is_found
     let copies = || std::fs::read_dir(&scratch).unwrap().count();
     let slow = format!("{verify} --bytes-per-second 20000 --scratch {}", scratch.display());
     let mut interrupted = spawn(cluster.command(&slow));
-    wait_for("there is a copy", || (copies() > 0).then_some(()));
+    wait_for("the scratch copy exists", || (copies() > 0).then_some(()));
     assert!(Command::new("kill").arg(interrupted.id().to_string()).status().unwrap().success());
     assert_eq!(interrupted.wait().unwrap().code(), Some(4));
-    assert_eq!(copies(), 0, "it holds all messages and keys of users");
+    assert_eq!(copies(), 0, "the scratch copy holds messages and secret keys, and must be removed");
 
     let largest = files(&place).into_iter().max_by_key(|file| file.metadata().unwrap().len());
     let largest = largest.unwrap();
@@ -139,15 +139,16 @@ fn old_messages_come_back_without_the_objects_of_tiered_storage() {
     assert_eq!((sent[0].len(), sent[1].len()), (51, 1));
     assert_eq!(sent[1][0]["body"], "1.08");
 
-    // The next one must not take this one for complete.
+    // The second backup must not treat the `--skip-tiered` backup as complete.
     cluster.ok(&format!("backup create {place} --skip-tiered"));
     cluster.ok(&format!("backup create {place}"));
-    // Nothing is fetched twice: the node starts with an empty cache, and finds no object.
+    // Tiered segments are fetched only once: the next backup must succeed although the cache is
+    // empty and the objects are gone.
     cluster.nodes[0].stop();
     std::fs::remove_dir_all(&tier).unwrap();
     cluster.run(0);
     let create = format!("backup create {place}");
-    wait_for("there is another backup", || (cluster.cli(&create).code() == 0).then_some(()));
+    wait_for("another backup succeeds", || (cluster.cli(&create).code() == 0).then_some(()));
     assert_eq!(cluster.ok(&format!("backup verify {place}"))["unchecked_objects"], 0);
 
     let mut restored = Cluster::new(1);
@@ -158,12 +159,12 @@ fn old_messages_come_back_without_the_objects_of_tiered_storage() {
     restored.wait_for_voters(&[1]);
     assert!(all(&restored) == sent, "messages are missing");
 
-    // The new group moves them to objects of its own.
+    // The restored group uploads the segments again, under its new group id.
     let first_segment = restored.nodes[0].dir.join(format!("log/{:020}.log", 0));
     restored.ok("topic create more");
     let more = format!("message send more {} --count 25", "x".repeat(50_000));
     client(&more, &restored.nodes[0].client());
-    wait_for("the restored segment has moved", || (!first_segment.exists()).then_some(()));
+    wait_for("the restored segment is tiered", || (!first_segment.exists()).then_some(()));
     let group_id = restored.broker_group_of(0)["group_id"].clone();
     assert_eq!(paths(&tier), [tier.join(group_id.as_str().unwrap())]);
     assert!(all(&restored) == sent, "messages are missing in the new objects");
@@ -228,7 +229,7 @@ fn a_group_comes_back_as_it_was_at_a_time() {
     assert_eq!(cluster.cli(&format!("backup restore {too_early}")).code(), 3);
 }
 
-/// The drill for a majority that is gone for good.
+/// Exercises the recovery procedure for a permanently lost quorum.
 #[test]
 fn the_node_that_is_left_begins_a_new_group_and_others_join_it() {
     let mut cluster = Cluster::start(3);
@@ -236,7 +237,7 @@ fn the_node_that_is_left_begins_a_new_group_and_others_join_it() {
         cluster.send(node);
     }
     let sent = messages(&cluster, "t");
-    wait_for("the last node has everything", || {
+    wait_for("the last node has caught up", || {
         let (own, leader) = (cluster.status_of(2)?, cluster.status_of(cluster.leader())?);
         (own["applied_index"] == leader["applied_index"]).then_some(())
     });
@@ -244,7 +245,7 @@ fn the_node_that_is_left_begins_a_new_group_and_others_join_it() {
     lose(&mut cluster, 0);
     let data = cluster.nodes[2].dir.to_str().unwrap().to_owned();
     let recover = format!("cluster recover --data-dir {data}");
-    assert_eq!(cluster.cli(&recover).code(), 4, "it runs");
+    assert_eq!(cluster.cli(&recover).code(), 4, "the node is still running");
     cluster.nodes[2].kill();
     let seen = cluster.ok(&recover);
     assert_eq!((&seen["group_id"], &seen["executed"]), (&old_id.clone().into(), &false.into()));
@@ -265,7 +266,7 @@ fn the_node_that_is_left_begins_a_new_group_and_others_join_it() {
     assert_ne!(new_id, old_id);
     let origin = std::fs::read_to_string(Path::new(&data).join(format!("group-{new_id}")));
     assert!(origin.unwrap().contains(&old_id));
-    wait_for("the audit log has it", || {
+    wait_for("the recovery is in the audit log", || {
         let words = ["audit", "raftmq cluster recover", old_id.as_str(), new_id.as_str()];
         let log = cluster.nodes[2].log();
         log.lines().any(|line| words.iter().all(|word| line.contains(*word))).then_some(())
@@ -300,7 +301,8 @@ fn place(cluster: &Cluster) -> String {
     cluster.dir.path().join("backups").to_str().unwrap().to_owned()
 }
 
-/// A group of one with the topic `t`, which moves each closed segment at once, and the directory to which it does.
+/// Starts a single-node group with topic `t` that moves each closed segment to tiered storage
+/// immediately. Also returns the tiered storage directory.
 fn start_tiered() -> (Cluster, PathBuf) {
     let mut cluster = Cluster::new(1);
     let tier = cluster.dir.path().join("tier");
@@ -314,7 +316,7 @@ fn start_tiered() -> (Cluster, PathBuf) {
 }
 
 fn wait_until_tiered(cluster: &Cluster) {
-    wait_for("closed segments are in the store only", || {
+    wait_for("all closed segments are only in tiered storage", || {
         let mut segments = paths(&cluster.nodes[0].dir.join("log"));
         segments.retain(|path| path.extension().is_some_and(|it| it == "log"));
         (segments.len() == 1).then_some(())
@@ -325,7 +327,7 @@ fn paths(directory: &Path) -> Vec<PathBuf> {
     std::fs::read_dir(directory).unwrap().map(|item| item.unwrap().path()).collect()
 }
 
-/// A group of one from a backup.
+/// Restores a backup into a new single-node group and starts it.
 fn restore(from: &Cluster, backup: &str) -> Cluster {
     let mut restored = Cluster::new(1);
     let data = restored.nodes[0].dir.to_str().unwrap().to_owned();
@@ -335,7 +337,7 @@ fn restore(from: &Cluster, backup: &str) -> Cluster {
     restored
 }
 
-/// Ends a node, and its disk.
+/// Kills a node and deletes its data directory.
 fn lose(cluster: &mut Cluster, node: usize) {
     cluster.nodes[node].kill();
     std::fs::remove_dir_all(&cluster.nodes[node].dir).unwrap();

@@ -1,4 +1,4 @@
-//! The binary as a shell sees it: output, exit codes, signals.
+//! Black-box tests of the `raftmq` binary: output, exit codes and signals.
 
 use std::fs::File;
 use std::io::BufRead;
@@ -71,7 +71,7 @@ fn nobody_there_is_told_with_what_to_do() {
     assert_eq!(raftmq(&["message", "send", "demo", ""]).code(), 2);
 }
 
-/// What a shell has after `| head` when head has ended.
+/// Returns a pipe whose reader is closed, like the pipe to `head` after `head` has exited.
 fn nobody_reads() -> Stdio {
     let (_, writer) = std::io::pipe().unwrap();
     writer.into()
@@ -98,9 +98,9 @@ async fn messages_are_sent_though_nobody_reads_and_acknowledged_once_they_are_pr
     let full = File::options().write(true).open("/dev/full").unwrap();
     let received = run("message receive demo --group g", full.into());
     assert_eq!(received.code(), 1);
-    assert!(received.err().contains("could not write to standard output"), "{}", received.err());
-    assert!(fake.acked_handles().is_empty(), "it was printed nowhere");
-    assert_eq!(fake.farewells(), 2, "a client that failed does not count as running");
+    assert!(received.err().contains("failed to write to standard output"), "{}", received.err());
+    assert!(fake.acked_handles().is_empty(), "an unprinted message must not be acknowledged");
+    assert_eq!(fake.farewells(), 2, "a failed client must still notify its termination");
     let received = run("message receive demo --group g", Stdio::piped());
     assert_eq!((received.code(), fake.acked_handles().len()), (0, 1), "{}", received.err());
 }
@@ -219,7 +219,8 @@ fn topics_and_groups_that_come_during_a_migration_are_copied_too() {
     let (_new, new) = start_dev(&dir.path().join("new"), &["--auto-create-groups=false"]);
     let [(old_admin, old_client), (new_admin, new_client)] = [old, new].map(commands_of);
     old_admin("topic create first").json();
-    // It has other messages, cannot be copied, and does not block the others.
+    // This topic has different messages in the target, so it cannot be copied. It must not block
+    // the other topics.
     for admin in [&old_admin, &new_admin] {
         admin("topic create taken --queues 1").json();
     }
@@ -235,7 +236,7 @@ fn topics_and_groups_that_come_during_a_migration_are_copied_too() {
     old_client("message receive second --group readers --wait 10s").json();
     let mut reports = migrating.out.by_ref().lines().map_while(Result::ok).take(30);
     let is_copied = |line: String| line.starts_with("second: 2 copied, 0 left, offsets of 1 group");
-    assert!(reports.any(is_copied), "it is not copied");
+    assert!(reports.any(is_copied), "the new topic was not copied");
     let described = new_admin("group describe readers").json();
     assert_eq!(described["total"]["lag_count"], 1, "{described}");
 }
@@ -289,7 +290,7 @@ fn the_commands_of_the_readme_work() {
     let block = blocks.find(|block| block.contains("raftmq topic create")).unwrap();
     let (_language, commands) = block.split_once('\n').unwrap();
     let dir = tempfile::tempdir().unwrap();
-    // Where `make run` leaves the binary.
+    // The README expects the binary at the path where `make run` builds it.
     let release = dir.path().join("target/release");
     std::fs::create_dir_all(&release).unwrap();
     std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_raftmq"), release.join("raftmq")).unwrap();
@@ -305,11 +306,12 @@ fn the_commands_of_the_readme_work() {
         .output()
         .unwrap();
     assert_eq!(pasted.code(), 0, "{}{}", pasted.out(), pasted.err());
-    // The body has a line of its own. The hint of `topic create` has the word too.
+    // Match a whole line, because the hint printed by `topic create` also contains "hello".
     assert!(pasted.out().lines().any(|line| line.trim() == "hello"), "{}", pasted.out());
 }
 
-/// Each without the header that says who calls, which every broker refuses first.
+/// The requests omit the client id header. That is a broker's first check, so its error proves that
+/// the request was forwarded.
 #[tokio::test]
 async fn every_call_at_a_name_server_gets_to_a_broker() {
     let dir = tempfile::tempdir().unwrap();
@@ -324,7 +326,8 @@ async fn every_call_at_a_name_server_gets_to_a_broker() {
     for call in calls {
         client.ready().await.unwrap();
         let path = format!("/apache.rocketmq.v2.MessagingService/{call}").try_into().unwrap();
-        // An empty message is the same for all types, and a status is the first field of every answer.
+        // An empty message is a valid encoding of every request type, and the status is the first
+        // field of every response.
         let request = Request::new(HeartbeatRequest::default());
         let codec = Codec::<HeartbeatRequest, HeartbeatResponse>::default();
         let mut answer = client.server_streaming(request, path, codec).await.unwrap().into_inner();
@@ -345,7 +348,7 @@ fn dev_serves_both_protocols() {
     admin("topic create demo --queues 1").json();
     let send = Frame::request(SEND_MESSAGE).with("topic", "demo").with("queueId", 0);
     let send = send.with("properties", "TAGS\u{1}greeting\u{2}").with_body("hello");
-    // The `remoting_listen` of its node.
+    // This is the `remoting_listen` port of the only node.
     let classic = TcpStream::connect(("127.0.0.1", port + 110)).unwrap();
     let started = Instant::now();
     loop {
@@ -399,7 +402,7 @@ fn dev_makes_what_is_asked_for_and_limits_can_be_set() {
     let updated = admin("group update limited --backoff default --max-attempts 3").json();
     assert_eq!((&updated["backoff"], &updated["max_attempts"]), (&Value::Null, &3.into()));
 
-    // As listings show it.
+    // The type is accepted in upper case, as listings print it.
     let table = admin("topic create prices --type COMPACTED").json();
     assert_eq!(table["message_type"], "COMPACTED");
     for price in ["1.07", "1.08"] {
@@ -454,7 +457,7 @@ fn a_running_broker_tells_its_settings_and_what_a_restart_changes() {
     let first = Some("openraft=warn,audit=info,info");
     let debug = expected(["openraft=warn,audit=info,debug", "run time"], first);
     assert_eq!(setting(&changed, "log_level"), debug);
-    // No level turns the audit log off.
+    // No log level disables the audit log.
     let changed = config("set log_level warn,audit=error").json();
     let warn = expected(["openraft=warn,audit=info,warn", "run time"], first);
     assert_eq!(setting(&changed, "log_level"), warn);
@@ -512,7 +515,7 @@ fn operators_steer_groups_and_dead_letters() {
     assert_eq!(admin("group create other --backoff soon").code(), 2);
     assert_eq!(admin("transaction list").json()["total_count"], 0);
 
-    // Two messages of one message group: the second waits for the first.
+    // Both messages are in one message group, so the second is blocked behind the first.
     for body in ["one", "two"] {
         let line = format!("message send orders {body} --message-group g --tag {body}");
         retry(|| client(&line));
@@ -524,7 +527,7 @@ fn operators_steer_groups_and_dead_letters() {
     assert_eq!(described["total"]["inflight_count"], 1, "{described}");
     assert_eq!(described["total"]["lag_count"], 2, "{described}");
 
-    // Its only attempt runs out: it becomes a dead letter, and the second one is free.
+    // The first message's only attempt expires. It is dead-lettered, which unblocks the second.
     assert_eq!(client(&format!("{receive} --wait 20s")).json()["body"], "two");
     let listed = admin("dlq list").json();
     assert_eq!((&listed[0]["group"], &listed[0]["count"]), (&"readers".into(), &1.into()));
@@ -621,7 +624,7 @@ fn a_mirror_resumes_in_a_queue_that_was_empty_when_it_stopped() {
     // The mirror has recorded the pair when its consumer group consumes the topic in both clusters.
     for (admin, _) in &sites {
         let is_known = || admin("topic describe orders").out().contains("RAFTMQ_MIRROR_");
-        cluster::wait_for("the pair is known", || is_known().then_some(()));
+        cluster::wait_for("the mirror has recorded the pair", || is_known().then_some(()));
     }
     drop(killed);
 
@@ -631,7 +634,7 @@ fn a_mirror_resumes_in_a_queue_that_was_empty_when_it_stopped() {
     let _mirror = mirror();
     for (admin, _) in &sites {
         let count = || admin("message peek orders --count 10").json().as_array().map(Vec::len);
-        cluster::wait_for("both messages are there", || (count() == Some(2)).then_some(()));
+        cluster::wait_for("both messages are mirrored", || (count() == Some(2)).then_some(()));
     }
 }
 
@@ -660,7 +663,7 @@ fn consumers_go_on_in_the_other_cluster_of_a_mirror_that_was_killed() {
         Vec::from_iter(messages.map(|message| message["body"].as_str().unwrap().to_owned()))
     };
     let wait_for =
-        |has: &dyn Fn() -> bool| cluster::wait_for("it is mirrored", || has().then_some(()));
+        |has: &dyn Fn() -> bool| cluster::wait_for("the data is mirrored", || has().then_some(()));
     let peek = "message peek orders --count 100";
     let receive = "message receive orders --group readers --count";
 
@@ -697,7 +700,8 @@ fn consumers_go_on_in_the_other_cluster_of_a_mirror_that_was_killed() {
     wait_for(&|| lag(other_admin("group describe readers")) == Some(4));
     drop(killed);
 
-    // Otherwise the group would count as consuming there for two more minutes, and its offsets would not come back.
+    // Restart the first cluster. Otherwise the group would count as active there for two more
+    // minutes, and its offsets would not be mirrored back.
     assert_eq!(first.terminate().code(), Some(0));
     let mut again = command(&["dev", "--nodes", "1", "--port", &one.to_string()]);
     again.arg("--data-dir").arg(dir.path().join("one")).args(options);
@@ -709,7 +713,7 @@ fn consumers_go_on_in_the_other_cluster_of_a_mirror_that_was_killed() {
     wait_for(&|| bodies(&other_admin(peek).out()).len() >= 7);
     assert_eq!(bodies(&other_client(&format!("{receive} 5")).out()), numbers(3..=7));
 
-    // The way back, for offsets and messages. Nothing goes round in circles.
+    // Offsets and messages are also mirrored in the reverse direction, without replication loops.
     wait_for(&|| lag(admin("group describe readers")) == Some(0));
     other_client("message send orders 8").json();
     wait_for(&|| bodies(&admin(peek).out()).len() >= 8);
@@ -720,7 +724,8 @@ fn consumers_go_on_in_the_other_cluster_of_a_mirror_that_was_killed() {
     }
     assert_eq!(bodies(&client(&format!("{receive} 2")).out()), numbers(8..=9));
 
-    // Without the group that notes it, nobody knows what was copied. A topic that is deleted in one cluster gets everything.
+    // Deleting the mirror's consumer group loses the record of which messages are copies. After the
+    // topic is deleted in one cluster, the mirror copies it there in full.
     assert_eq!(other_client("message send orders x --count 33").code(), 0);
     wait_for(&|| bodies(&admin(peek).out()).len() == 42);
     drop(killed);
@@ -737,7 +742,7 @@ fn consumers_go_on_in_the_other_cluster_of_a_mirror_that_was_killed() {
     mirror.wait_for("orders: 42 copied, 0 left");
     assert_eq!(bodies(&other_admin(peek).out()).len(), 42);
 
-    // What comes into new queues is copied, too.
+    // Messages in newly added queues are copied too.
     for admin in [&admin, &other_admin] {
         admin("topic update orders --queues 3").json();
     }
@@ -747,7 +752,7 @@ fn consumers_go_on_in_the_other_cluster_of_a_mirror_that_was_killed() {
         assert_eq!(other_admin(&format!("topic describe {of_another_type}")).code(), 3);
     }
 
-    // Message groups stay in the one queue that the original began with.
+    // Message groups stay in the single queue that the source topic was created with.
     assert_eq!(other_admin("topic describe grown").json()["queues"].as_array().unwrap().len(), 3);
     for group in 1..=6 {
         retry(|| other_client(&format!("message send grown {group} --message-group g{group}")));
@@ -775,7 +780,7 @@ fn a_migration_names_queues_that_it_does_not_copy() {
     migration.wait_for("the topic has 2 queues now, and only 1 are copied");
 }
 
-/// With 150 descriptors, of which the strangers would take all.
+/// The broker has only 150 file descriptors, all of which the idle connections could use up.
 #[test]
 fn connections_leave_descriptors_for_the_log() {
     let dir = tempfile::tempdir().unwrap();
@@ -790,17 +795,18 @@ fn connections_leave_descriptors_for_the_log() {
     assert_eq!(retry(|| raftmq(&words(&send))).code(), 0);
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", server.process.id())).unwrap();
     let open_files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
-    assert_eq!(open_files.split_whitespace().next(), Some("150"), "it raises its soft limit");
+    assert_eq!(open_files.split_whitespace().next(), Some("150"), "the soft limit must be raised");
 
     let connect = |offset| TcpStream::connect((host.as_str(), PORT + offset)).unwrap();
-    // The last six are for classic clients.
+    // The last six are remoting ports.
     let ports = [0, 1, 2, 3, 4, 6, 7, 9, 10, 12];
     let strangers: Vec<_> = ports.iter().flat_map(|port| [*port; 80]).map(connect).collect();
     let bench = format!(
         "bench send --topic t --endpoint {host}:{PORT} --body-bytes 20000 --rate 500 --seconds 4 \
          --warmup-seconds 0 --concurrency 4 --output json"
     );
-    // Until the last stranger is accepted, a client may have to make room before it has said anything.
+    // Retry, because until the last idle connection is accepted, the client may be evicted before
+    // its first request.
     assert_eq!(retry(|| raftmq(&words(&bench))).json()["errors"], 0);
     let segments = std::fs::read_dir(dir.path().join("log")).unwrap().count();
     assert!(segments > 20, "{segments}");
@@ -826,12 +832,12 @@ fn connections_leave_descriptors_for_the_log() {
     assert!(damaged.err().contains("in the frame of index 0"), "{}", damaged.err());
 }
 
-/// At the ports that applications have in their configuration, unless somebody else has those.
+/// Uses RocketMQ's default ports, which applications have in their configuration, if they are free.
 #[test]
 fn thousands_of_silent_connections_disturb_no_classic_client() {
     let hard = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: hard, maximum: hard }).unwrap();
-    // Fewer where other tests of this process would be left without descriptors.
+    // Open fewer connections if other tests in this process would run out of descriptors.
     let rounds = (hard.unwrap_or(u64::MAX) / 400).min(30);
     let (dir, host) = (tempfile::tempdir().unwrap(), cluster::new_host());
     let is_free = |port: u16| std::net::TcpListener::bind((host.as_str(), port)).is_ok();
@@ -853,7 +859,7 @@ fn thousands_of_silent_connections_disturb_no_classic_client() {
     send_over(&early);
     let mut silent = Vec::new();
     for port in [port, vip].into_iter().cycle().take(rounds as usize) {
-        // No more at once than the kernel lets wait.
+        // Each burst must fit into the kernel's listen backlog.
         silent.extend([port; 100].map(connect));
         send_over(&connect(port));
     }
@@ -861,14 +867,15 @@ fn thousands_of_silent_connections_disturb_no_classic_client() {
     drop(silent);
 }
 
-/// Only then do older Java clients try again at once what was under way.
+/// Older Java clients retry their in-flight requests immediately only after a connection reset.
 #[test]
 fn the_connection_of_a_classic_client_is_reset_when_its_broker_ends() {
     for signal in ["KILL", "TERM"] {
         let cluster = Cluster::start(1);
         let mut client = TcpStream::connect(cluster.nodes[0].client()).unwrap();
         client.write_all(&Frame::request(GET_BROKER_CLUSTER_INFO).encode()).unwrap();
-        // The request has been read: the kernel resets every connection that has unread bytes.
+        // Make sure that the broker has read the request, because the kernel always resets a
+        // connection with unread data.
         client.read_exact(&mut [0; 4]).unwrap();
         cluster.nodes[0].signal(signal);
         let ended = client.read_to_end(&mut Vec::new()).unwrap_err();
@@ -876,7 +883,8 @@ fn the_connection_of_a_classic_client_is_reset_when_its_broker_ends() {
     }
 }
 
-/// It then fails what has no answer at once, which it does not after every reset.
+/// When a Java client closes the connection itself, it immediately fails its pending requests. It
+/// does not always do so after a reset.
 #[test]
 fn a_broker_that_stops_sends_a_java_client_an_empty_frame_so_that_it_closes_the_connection() {
     let cluster = Cluster::start(1);
@@ -890,19 +898,20 @@ fn a_broker_that_stops_sends_a_java_client_an_empty_frame_so_that_it_closes_the_
     cluster.nodes[0].signal("TERM");
     client.read_exact(&mut length).unwrap();
     assert_eq!(length, [0; 4]);
-    // This one does not close it.
+    // This client does not close the connection, so the broker resets it.
     assert_eq!(client.read(&mut length).unwrap_err().kind(), ErrorKind::ConnectionReset);
 }
 
-/// As with a log collector that is stuck.
+/// Simulates a stalled log collector.
 #[test]
 fn a_broker_whose_log_nobody_reads_serves_and_stops() {
     let mut cluster = Cluster::new(1);
     let output = &cluster.nodes[0].output;
     assert!(Command::new("mkfifo").arg(output).status().unwrap().success());
-    // Open at both ends, so that neither this nor the broker waits for somebody to open the other one.
+    // Open the FIFO for reading and writing, so that neither the test nor the broker blocks in
+    // `open`.
     let mut pipe = File::options().read(true).write(true).open(output).unwrap();
-    // More than fits: this thread waits as long as the test runs.
+    // Write more than the pipe's capacity. This thread blocks for the rest of the test.
     std::thread::spawn(move || pipe.write_all(&[b'\n'; 2 << 20]));
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
@@ -913,7 +922,7 @@ fn a_broker_whose_log_nobody_reads_serves_and_stops() {
     let bench = format!(
         "bench send --topic t --endpoint {client} --seconds 1 --warmup-seconds 0 --concurrency 8 --output json"
     );
-    cluster::wait_for("more log lines came than may wait", || {
+    cluster::wait_for("the log queue overflows", || {
         assert_eq!(retry(|| raftmq(&words(&bench))).json()["errors"], 0);
         let metrics = cluster.nodes[0].http_get("/metrics");
         let dropped = "raftmq_dropped_log_lines_total ";
@@ -928,7 +937,8 @@ fn a_broker_whose_log_nobody_reads_serves_and_stops() {
 fn the_log_says_why_a_broker_ended_itself() {
     let mut cluster = Cluster::new(1);
     let node = &mut cluster.nodes[0];
-    // A write beyond the limit below fails; without this, a signal would end the process first.
+    // Ignore SIGXFSZ, so that a write beyond the file size limit fails instead of killing the
+    // process.
     let mut broker = Command::new("sh");
     broker.args(["-c", "trap '' XFSZ; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_raftmq"), "broker"]);
     broker.args(listen(&node.host)).arg("--tls=off").arg("--data-dir").arg(&node.dir);
@@ -960,7 +970,7 @@ fn damaged_tables_do_not_end_a_start() {
     assert!(tables.peek().is_some());
     for path in tables {
         let mut bytes = std::fs::read(&path).unwrap();
-        // In the first block, which has what is read first.
+        // Corrupt the first block, which holds the keys that are read first.
         bytes[20] ^= 1;
         std::fs::write(path, bytes).unwrap();
     }
@@ -968,12 +978,12 @@ fn damaged_tables_do_not_end_a_start() {
     let (port_text, data_dir) = (port.to_string(), dir.path().to_str().unwrap());
     let args = ["dev", "--nodes", "1", "--port", &port_text, "--data-dir", data_dir];
     let mut dev = Server::start(&mut command(&args));
-    assert!(dev.next_line_with("RaftMQ is ready").is_some(), "the start ended");
+    assert!(dev.next_line_with("RaftMQ is ready").is_some(), "the process exited during startup");
     let peeked = retry(|| admin("message peek t"));
     assert!(peeked.out().contains("kept"), "{}", peeked.err());
 }
 
-/// Compared with a start after which nothing is applied again.
+/// Compares the peak memory with a start after a clean shutdown, which replays no entries.
 #[tokio::test]
 async fn a_start_after_a_crash_does_not_hold_in_memory_what_was_written() {
     const MESSAGES: usize = 75;
@@ -1001,7 +1011,7 @@ async fn a_start_after_a_crash_does_not_hold_in_memory_what_was_written() {
     );
 }
 
-/// As a classic client.
+/// Sends a remoting request and returns the response.
 fn ask(mut client: &TcpStream, request: &Frame) -> Frame {
     client.set_read_timeout(Some(cluster::PATIENCE)).unwrap();
     client.write_all(&request.encode()).unwrap();
@@ -1016,7 +1026,8 @@ fn words(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()
 }
 
-/// Commands for the operators' port and for clients of what `start_dev` started, which print JSON.
+/// Returns functions that run an admin command and a client command, with JSON output, against the
+/// cluster that `start_dev` started on `port`.
 fn commands_of(port: u16) -> (impl Fn(&str) -> Output, impl Fn(&str) -> Output) {
     let with = |option: &'static str, port: u16| {
         let address = format!("127.0.0.1:{port}");
@@ -1027,7 +1038,8 @@ fn commands_of(port: u16) -> (impl Fn(&str) -> Output, impl Fn(&str) -> Output) 
     (with("--admin", port + 102), with("--endpoint", port))
 }
 
-/// Client port of a broker that has a host of its own. The next three are its other ports.
+/// The client port of a broker that has a dedicated loopback address. The peer, admin and HTTP
+/// ports follow it.
 const PORT: u16 = 28601;
 
 fn listen(host: &str) -> [String; 4] {
@@ -1035,20 +1047,21 @@ fn listen(host: &str) -> [String; 4] {
         .map(|(name, more)| format!("--{name}-listen={host}:{}", PORT + more))
 }
 
-/// Below those that connections are given; tests run in several processes at once.
+/// Returns a port below the ephemeral range. It depends on the process id, because tests run in
+/// several processes at once.
 fn next_port() -> u16 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let number = std::process::id().wrapping_mul(7).wrapping_add(NEXT.fetch_add(1, Relaxed));
     10_000 + (number.wrapping_mul(211) % 20_000) as u16
 }
 
-/// A group of one, on ports that are free.
+/// Starts `raftmq dev` with one node on free ports. Returns the process and its base port.
 fn start_dev(data_dir: &Path, more: &[&str]) -> (Server, u16) {
     let is_new = !data_dir.exists() || std::fs::read_dir(data_dir).unwrap().next().is_none();
     for _ in 0..20 {
         let port = next_port();
         if is_new {
-            // A group that was founded and did not start has other addresses.
+            // A failed attempt may have initialized the broker group with other addresses.
             let _ = std::fs::remove_dir_all(data_dir);
         }
         let data_dir = data_dir.to_str().unwrap();
@@ -1062,7 +1075,8 @@ fn start_dev(data_dir: &Path, more: &[&str]) -> (Server, u16) {
     panic!("no free ports were found")
 }
 
-/// A broker takes a moment to start, and a new topic is in the route one heartbeat later.
+/// Repeats `attempt` until it succeeds or times out. A broker takes a moment to start, and a new
+/// topic appears in routes only after the next heartbeat.
 fn retry(mut attempt: impl FnMut() -> Output) -> Output {
     let started = Instant::now();
     loop {
@@ -1078,7 +1092,7 @@ fn raftmq(args: &[&str]) -> Output {
     command(args).output().unwrap()
 }
 
-/// A process that serves until it is told to stop.
+/// A long-running child process, which is killed on drop.
 struct Server {
     process: Child,
     out: BufReader<std::process::ChildStdout>,
@@ -1091,7 +1105,7 @@ impl Server {
         Self { process, out }
     }
 
-    /// The next line with `text` in it; `None` when the process ends without one.
+    /// Returns the next output line that contains `text`, or `None` if the process exits first.
     fn next_line_with(&mut self, text: &str) -> Option<String> {
         let lines = self.out.by_ref().lines();
         lines.map_while(Result::ok).find(|line| line.contains(text))
@@ -1101,7 +1115,7 @@ impl Server {
         self.next_line_with(text).unwrap()
     }
 
-    /// The most memory that it has had so far.
+    /// Returns the peak resident memory of the process (`VmHWM`).
     fn most_memory_bytes(&self) -> usize {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.id()));
         let status = status.unwrap();
@@ -1109,7 +1123,7 @@ impl Server {
         most.trim().trim_end_matches(" kB").parse::<usize>().unwrap() * 1024
     }
 
-    /// SIGTERM, as a supervisor sends it.
+    /// Sends SIGTERM, as a supervisor would, and waits for the process to exit.
     fn terminate(&mut self) -> ExitStatus {
         let pid = self.process.id().to_string();
         assert!(Command::new("kill").arg(pid).status().unwrap().success());
@@ -1119,7 +1133,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // Errors mean that it has ended already.
+        // Errors mean that the process has already exited.
         let _killed = self.process.kill();
         let _ended = self.process.wait();
     }

@@ -1,4 +1,4 @@
-//! The client against servers that misbehave on demand.
+//! Tests of the client library against servers with injected failures.
 
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ async fn a_broker_that_is_gone_is_passed_over_from_then_on() {
     for _ in 0..4 {
         failed.extend(producer.send(&OutgoingMessage::new("x")).await.unwrap().failed_attempts);
     }
-    // Greeting it at the start has told already.
+    // The settings exchange at startup has already found that the broker is unreachable.
     assert_eq!(failed.len(), 0);
     assert_eq!(alive.sent_ids().len(), 4);
 }
@@ -95,7 +95,7 @@ async fn settings_are_exchanged_once_and_again_when_the_stream_has_ended() {
         }
     };
     tokio::time::timeout(Duration::from_secs(10), again).await.unwrap();
-    // Every call names the client, and always the same.
+    // Every request has the same client id.
     assert_eq!(fake.client_ids(), [producer.client_id()]);
 }
 
@@ -217,7 +217,7 @@ async fn receipts_go_to_another_node_of_the_same_group_when_one_is_gone() {
     let brokers =
         [("a-1", &*one.address()), ("b-1", &stranger.address()), ("a-2", &other.address())];
     one.route(&brokers);
-    // The failed receive makes the client ask for the route again, which has two more brokers.
+    // A failed receive makes the client refresh the route, which now has two more brokers.
     one.answer_receives(Code::InternalServerError);
     let learned = async {
         while consumer.route().brokers.len() < 3 {
@@ -259,5 +259,5 @@ async fn a_node_that_hangs_delays_one_call_of_an_operator_only() {
     assert!(hung.accept().is_ok());
     while hung.accept().is_ok() {}
     assert!(call().await.is_ok());
-    assert!(hung.accept().is_err(), "it was asked again");
+    assert!(hung.accept().is_err(), "the hung node was contacted again");
 }

@@ -1,4 +1,5 @@
-//! Nodes and name servers in processes of their own, for tests that start, stop and ask them.
+//! A test harness that runs brokers and name servers as child processes and queries them with the
+//! CLI.
 
 use std::fs::File;
 use std::io::Read;
@@ -16,18 +17,18 @@ use std::time::Instant;
 
 use serde_json::Value;
 
-/// Longest wait for anything. A node at another address waits 10 s for its predecessor to come back, and a slow machine
-/// with other work needs several times as long as usual.
+/// The timeout for every wait. A node with a new address waits 10 s for its predecessor to return,
+/// and a slow, busy machine takes several times longer than usual.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Processes on addresses of their own in 127.0.0.0/8, where no other test is.
+/// A set of server processes. Each has an address in 127.0.0.0/8 that no other test uses.
 pub struct Cluster {
     pub name_server: String,
-    /// More for the command line of each node.
+    /// Extra command-line arguments for each node.
     pub options: Vec<String>,
-    /// For the environment of commands.
+    /// Environment variables for CLI commands.
     pub variables: Vec<(&'static str, String)>,
-    /// For the environment of each node.
+    /// Environment variables for each node.
     pub node_variables: Vec<(&'static str, String)>,
     pub nodes: Vec<Node>,
     pub dir: tempfile::TempDir,
@@ -62,7 +63,8 @@ impl Node {
         self.address(28604)
     }
 
-    /// The value of a counter in its metrics; 0 until it has counted something.
+    /// Returns the value of the counter `name` in the node's metrics, or 0 if it is not exported
+    /// yet.
     pub fn counter(&self, name: &str) -> u64 {
         let value = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<u64>().ok();
         self.http_get("/metrics").lines().find_map(value).unwrap_or(0)
@@ -72,7 +74,8 @@ impl Node {
         self.http_request(&format!("GET {path}"), "")
     }
 
-    /// Sends a request such as `POST /v1/topics`, and returns the answer with its headers.
+    /// Sends an HTTP request such as `POST /v1/topics`, and returns the response including its
+    /// headers.
     pub fn http_request(&self, request: &str, body: &str) -> String {
         let mut stream = TcpStream::connect(self.http()).unwrap();
         let length = body.len();
@@ -108,7 +111,7 @@ impl Node {
         }
     }
 
-    /// SIGTERM, and waits.
+    /// Sends SIGTERM and waits for the process to exit.
     pub fn stop(&mut self) {
         self.signal("TERM");
         self.process.take().unwrap().wait().unwrap();
@@ -116,7 +119,7 @@ impl Node {
 
     pub fn wait_for_exit(&mut self) -> Option<i32> {
         let process = self.process.as_mut().unwrap();
-        let exit = wait_for("the process ends", || process.try_wait().unwrap());
+        let exit = wait_for("the process exits", || process.try_wait().unwrap());
         self.process = None;
         exit.code()
     }
@@ -129,7 +132,7 @@ impl Drop for Node {
 }
 
 impl Cluster {
-    /// Founders that are not started yet.
+    /// Creates `count` initial members without starting them.
     pub fn new(count: u64) -> Self {
         let (name_server, dir) = (String::new(), tempfile::tempdir().unwrap());
         let (options, variables, node_variables) = (vec![], vec![], vec![]);
@@ -151,7 +154,8 @@ impl Cluster {
         cluster
     }
 
-    /// A node with an empty disk and an address of its own, not running yet. Returns its place in `nodes`.
+    /// Adds a stopped node with an empty data directory and a new address. Returns its index in
+    /// `nodes`.
     pub fn add(&mut self, id: u64) -> usize {
         let host = new_host();
         let dir = self.dir.path().join(&host);
@@ -160,15 +164,15 @@ impl Cluster {
         self.nodes.len() - 1
     }
 
-    /// Starts a node with an id of its own and waits until it answers.
+    /// Adds and starts a node with a new id, and waits until it responds. Returns its index.
     pub fn run_new(&mut self, id: u64) -> usize {
         let node = self.add(id);
         self.run(node);
-        wait_for("the new node answers", || self.status_of(node));
+        wait_for("the new node responds", || self.status_of(node));
         node
     }
 
-    /// Another process with the same node id.
+    /// Adds a stopped node that has the same node id as `node`. Returns its index.
     pub fn copy_of(&mut self, node: usize) -> usize {
         self.add(self.nodes[node].id)
     }
@@ -178,12 +182,12 @@ impl Cluster {
         self.nodes[node].host = new_host();
     }
 
-    /// Starts a process, unless it runs.
+    /// Starts the broker process of `node` unless it is already running.
     pub fn run(&mut self, node: usize) {
         if self.nodes[node].is_up() {
             return;
         }
-        // Of several with one id, its configuration names itself.
+        // If several nodes share an id, `--members` lists this node's address for that id.
         let mut members: Vec<(u64, String)> = Vec::new();
         for other in [&self.nodes[node]].into_iter().chain(&self.nodes) {
             if !members.iter().any(|(id, _)| *id == other.id) {
@@ -236,14 +240,14 @@ impl Cluster {
         self.command(line).output().unwrap()
     }
 
-    /// What a command prints that must succeed.
+    /// Runs an admin command, asserts that it succeeds, and returns its JSON output.
     pub fn ok(&self, line: &str) -> Value {
         let output = self.cli(line);
         assert_eq!(output.code(), 0, "{line}: {}", output.err());
         serde_json::from_slice(&output.stdout).unwrap_or_default()
     }
 
-    /// The group as one node sees it.
+    /// Returns the status of the broker group as reported by `node`.
     pub fn broker_group_of(&self, node: usize) -> Value {
         let admin = self.nodes[node].admin();
         let mut status = command(&["cluster", "status", "--output", "json", "--admin", &admin]);
@@ -261,7 +265,7 @@ impl Cluster {
         self.status_of_member(node, self.nodes[node].id)
     }
 
-    /// Place of the node that leads.
+    /// Waits for a leader and returns its index in `nodes`.
     pub fn leader(&self) -> usize {
         wait_for("there is a leader", || {
             self.nodes.iter().enumerate().filter(|(_, node)| node.is_up()).find_map(|(place, _)| {
@@ -270,17 +274,17 @@ impl Cluster {
         })
     }
 
-    /// Place of a member that runs and does not lead.
+    /// Returns the index of a running node that is not the leader.
     pub fn follower(&self) -> usize {
         let leader = self.leader();
         (0..self.nodes.len()).find(|node| *node != leader && self.nodes[*node].is_up()).unwrap()
     }
 
-    /// Voters as the leader knows them.
+    /// Returns the ids of the voters as reported by the leader.
     pub fn voters(&self) -> Vec<u64> {
         let members = self.broker_group_of(self.leader())["members"].as_array().cloned();
         let voters = members.unwrap_or_default().into_iter().filter(|member| {
-            // Of one that does not answer, nobody says that it has left.
+            // An unreachable member reports no membership, so it still counts as a voter.
             member["membership"] == "voter" || member["role"] == "unreachable"
         });
         voters.map(|member| member["node_id"].as_u64().unwrap()).collect()
@@ -301,7 +305,7 @@ impl Cluster {
         self.status_of_member(self.leader(), id).is_some()
     }
 
-    /// Sends a message by way of one node, which has to succeed.
+    /// Sends a message to topic `t` through `node`, retrying until the send succeeds.
     pub fn send(&self, node: usize) {
         let client = self.nodes[node].client();
         let sent = wait_for("a message is sent", || {
@@ -311,7 +315,7 @@ impl Cluster {
         assert!(sent.status.success());
     }
 
-    /// Sends some MiB by way of one node.
+    /// Sends several MiB to topic `t` through `node`.
     pub fn fill(&self, node: usize) {
         let client = self.nodes[node].client();
         let mut load = command(&["bench", "send", "--topic", "t", "--endpoint", &client]);
@@ -320,7 +324,7 @@ impl Cluster {
         assert!(load.output().unwrap().status.success());
     }
 
-    /// Sends messages by way of one node for some seconds.
+    /// Starts a process that sends to topic `load` through `node` for `seconds`.
     pub fn load(&self, node: usize, seconds: u32) -> Child {
         let (client, seconds) = (self.nodes[node].client(), seconds.to_string());
         let mut load = command(&["bench", "send", "--topic", "load", "--endpoint", &client]);
@@ -330,14 +334,15 @@ impl Cluster {
     }
 }
 
-/// An address in 127.0.0.0/8 that no other node has: of this process, nor of another one with such tests.
+/// Returns an address in 127.0.0.0/8 that no other node uses, in this or any other test process.
 pub fn new_host() -> String {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let number = ((std::process::id() % (1 << 14)) << 8) | (NEXT.fetch_add(1, Relaxed) % 256);
     std::net::Ipv4Addr::from(127 << 24 | 1 << 22 | number).to_string()
 }
 
-/// The binary, without what the environment may say about another cluster.
+/// Returns a `raftmq` command without the inherited `RAFTMQ_*` variables, which may refer to
+/// another cluster.
 pub fn command(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_raftmq"));
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("RAFTMQ_")) {
@@ -347,7 +352,7 @@ pub fn command(args: &[&str]) -> Command {
     command
 }
 
-/// What a client command prints that must succeed.
+/// Runs a client command, asserts that it succeeds, and returns its JSON lines.
 pub fn client(line: &str, endpoint: &str) -> Vec<Value> {
     let mut args = Vec::from_iter(line.split_whitespace());
     args.extend(["--output", "json", "--endpoint", endpoint]);
@@ -360,12 +365,12 @@ pub fn spawn(mut command: Command) -> Child {
     command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }
 
-/// How a command ended, and what it printed.
+/// Accessors for the exit code and output of a finished command.
 pub trait Outcome {
     fn code(&self) -> i32;
     fn out(&self) -> String;
     fn err(&self) -> String;
-    /// What a command that succeeded has printed.
+    /// Asserts that the command succeeded, and parses its output as JSON.
     fn json(&self) -> Value;
 }
 
@@ -394,7 +399,7 @@ pub fn wait_for<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
         if let Some(value) = condition() {
             return value;
         }
-        assert!(started.elapsed() < PATIENCE, "not in time: {what}");
+        assert!(started.elapsed() < PATIENCE, "timed out waiting until {what}");
         std::thread::sleep(Duration::from_millis(100));
     }
 }

@@ -1,6 +1,7 @@
-//! `raftmq doctor`, `raftmq why` and the metrics tell of the fault that a test has made in real processes.
+//! Checks that `raftmq doctor`, `raftmq why` and the metrics report faults injected into real
+//! processes.
 //!
-//! Not here: a full disk, which needs a volume of its own (`chaos-tests/tests/disk.rs`).
+//! A full disk needs a dedicated volume, and is tested in `chaos-tests/tests/disk.rs`.
 
 mod score;
 
@@ -20,20 +21,21 @@ use crate::cluster::wait_for;
 #[test]
 fn the_doctor_finds_a_follower_that_is_down() {
     let mut cluster = Cluster::start(3);
-    wait_for("nothing is wrong", || wrong(&cluster).is_empty().then_some(()));
+    wait_for("there are no findings", || wrong(&cluster).is_empty().then_some(()));
     let victim = cluster.follower();
     let name = format!("broker-a-{}", cluster.nodes[victim].id);
     cluster.nodes[victim].kill();
-    let found = wait_for("it is found", || Some(wrong(&cluster)).filter(|it| !it.is_empty()));
+    let found =
+        wait_for("there is a finding", || Some(wrong(&cluster)).filter(|it| !it.is_empty()));
     assert_eq!(found.len(), 1, "{found:?}");
     assert!(found[0].starts_with(&format!("{name} does not answer the others")), "{found:?}");
-    let told = wait_for("the log tells", || {
+    let told = wait_for("the outage is logged", || {
         let mut logs = cluster.nodes.iter().map(|node| node.log());
         logs.find(|log| log.contains("a node does not answer"))
     });
     assert!(!told.contains("failed to send a heartbeat"), "{told}");
 
-    // Without another one there is no majority.
+    // Losing a second node loses the quorum.
     let leader = cluster.leader();
     let other = (0..3).find(|node| ![victim, leader].contains(node)).unwrap();
     cluster.nodes[other].kill();
@@ -80,7 +82,7 @@ fn without_name_server_and_admin_port_the_doctor_checks_routes_and_says_what_is_
 #[test]
 fn a_node_that_is_alone_counts_damage_in_its_log() {
     let mut cluster = Cluster::new(1);
-    // A segment for each entry.
+    // Each entry gets its own segment.
     cluster.options = vec!["--segment-bytes=1".to_owned(), "--scrub-interval-ms=1".to_owned()];
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
@@ -90,7 +92,7 @@ fn a_node_that_is_alone_counts_damage_in_its_log() {
     let mut bytes = std::fs::read(&segment).unwrap();
     bytes[70] ^= 1;
     std::fs::write(segment, bytes).unwrap();
-    wait_for("the metrics tell", || {
+    wait_for("the corrupt segment is counted", || {
         (cluster.nodes[0].counter("raftmq_log_damaged_segments_total") > 0).then_some(())
     });
 }
@@ -98,7 +100,7 @@ fn a_node_that_is_alone_counts_damage_in_its_log() {
 #[test]
 fn a_node_counts_the_segments_that_it_repairs() {
     let mut cluster = Cluster::new(3);
-    // A segment for each entry.
+    // Each entry gets its own segment.
     cluster.options = vec!["--segment-bytes=1".to_owned(), "--scrub-interval-ms=500".to_owned()];
     (0..3).for_each(|node| cluster.run(node));
     cluster.wait_for_voters(&[1, 2, 3]);
@@ -109,7 +111,7 @@ fn a_node_counts_the_segments_that_it_repairs() {
     let mut bytes = std::fs::read(&segment).unwrap();
     bytes[70] ^= 1;
     std::fs::write(segment, bytes).unwrap();
-    wait_for("the metrics tell", || {
+    wait_for("the repaired segment is counted", || {
         (node.counter("raftmq_log_repaired_segments_total") > 0).then_some(())
     });
 }
@@ -121,13 +123,13 @@ fn a_node_whose_log_is_gone_tells() {
     cluster.nodes[victim].stop();
     std::fs::remove_dir_all(cluster.nodes[victim].dir.join("log")).unwrap();
     cluster.run(victim);
-    wait_for("its log tells", || {
+    wait_for("the loss is logged", || {
         cluster.nodes[victim]
             .log()
             .contains("the log lacks applied entries: this node rejoins")
             .then_some(())
     });
-    wait_for("it answers", || cluster.status_of(victim));
+    wait_for("the node responds", || cluster.status_of(victim));
     let metrics = cluster.nodes[victim].http_get("/metrics");
     assert!(metrics.contains("\nraftmq_log_lost_total 1\n"), "{metrics}");
 }
@@ -149,7 +151,7 @@ fn a_group_without_consumers_is_behind() {
     cluster.send(0);
     client("message receive t --group readers", &cluster.nodes[0].client());
     cluster.send(0);
-    let why = wait_for("the consumer is forgotten", || {
+    let why = wait_for("the consumer is no longer registered", || {
         let why = cluster.ok("why lag readers");
         (why["cause"] == "no consumer of readers is running: start one").then_some(why)
     });
@@ -175,7 +177,7 @@ async fn one_slow_consumer_is_told_from_a_quick_one() {
     let mut answer = broker.receive_message(of("slow", receive)).await.unwrap().into_inner();
     while answer.message().await.unwrap().is_some() {}
 
-    // A message that was sent a moment ago says nothing yet.
+    // A very recent message does not count as lag yet, so poll until it does.
     let cause = loop {
         greet(&mut broker).await;
         let why = cluster.ok("why lag readers");
@@ -187,7 +189,7 @@ async fn one_slow_consumer_is_told_from_a_quick_one() {
     assert!(cause.starts_with("one slow consumer, slow, has 1 of 1 messages"), "{cause}");
 }
 
-/// What the doctor finds at the leader.
+/// Runs `raftmq doctor` against the leader and returns its findings.
 fn wrong(cluster: &Cluster) -> Vec<String> {
     let endpoint = cluster.nodes[cluster.leader()].client();
     let looked = cluster.cli(&format!("doctor --endpoint {endpoint}"));
@@ -197,14 +199,15 @@ fn wrong(cluster: &Cluster) -> Vec<String> {
     findings(&report)
 }
 
-/// What a report of the doctor calls wrong, but for the disk of this machine, which may be nearly full.
+/// Returns the findings of a doctor report, ignoring disk space, because the test machine's disk
+/// may be nearly full.
 fn findings(report: &Value) -> Vec<String> {
     let findings = report["findings"].as_array().unwrap();
     let wrong = findings.iter().map(|finding| finding["wrong"].as_str().unwrap().to_owned());
-    wrong.filter(|wrong| !wrong.contains("nearly full")).collect()
+    wrong.filter(|problem| !problem.contains("nearly full")).collect()
 }
 
-/// Two push consumers say that they live.
+/// Sends a heartbeat for each of two push consumers.
 async fn greet(broker: &mut MessagingServiceClient<Channel>) {
     for client_id in ["slow", "quick"] {
         let heartbeat = v2::HeartbeatRequest {

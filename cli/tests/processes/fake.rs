@@ -1,4 +1,4 @@
-//! A server in memory that does what a test tells it.
+//! An in-memory gRPC `MessagingService` whose routes and response codes are controlled by the test.
 
 use std::collections::BTreeSet;
 use std::collections::VecDeque;
@@ -29,23 +29,23 @@ use tonic::Response;
 use tonic::Streaming;
 use tonic::metadata::MetadataMap;
 
-/// A handle on a running server.
+/// A handle to a running fake server.
 pub struct Fake {
     address: SocketAddr,
     service: Service,
-    /// Of its own: connections are tasks too, and must end when the server is stopped.
+    /// A dedicated runtime. Shutting it down also stops the connection tasks.
     runtime: Mutex<Option<Runtime>>,
 }
 
 #[derive(Clone)]
 struct Service {
     state: Arc<Mutex<State>>,
-    /// Changes to end all telemetry streams.
+    /// Incremented to close all telemetry streams.
     telemetry_epoch: Arc<watch::Sender<u64>>,
 }
 
 struct State {
-    /// Broker names and addresses; none: the topic is unknown.
+    /// The broker names and addresses in the route. If it is empty, the topic does not exist.
     route: Vec<(String, String)>,
     send_code: Code,
     receive_code: Code,
@@ -94,7 +94,7 @@ impl Fake {
         Self { address, service, runtime: Mutex::new(Some(runtime)) }
     }
 
-    /// Ends the server and its connections.
+    /// Stops the server and closes its connections.
     pub async fn stop(&self) {
         if let Some(runtime) = self.runtime.lock().take() {
             runtime.shutdown_background();
@@ -133,7 +133,7 @@ impl Fake {
         self.service.state.lock().greetings
     }
 
-    /// How many clients said that they end.
+    /// Returns the number of `NotifyClientTermination` requests received.
     pub fn farewells(&self) -> usize {
         self.service.state.lock().farewells
     }
@@ -150,7 +150,7 @@ impl Fake {
         self.service.state.lock().acked.clone()
     }
 
-    /// Those to which somebody has subscribed.
+    /// Returns the lite topics that clients have subscribed to.
     pub fn lite_topics(&self) -> Vec<String> {
         self.service.state.lock().lite_topics.clone()
     }
@@ -163,7 +163,7 @@ impl Fake {
 
 impl Drop for Fake {
     fn drop(&mut self) {
-        // A test runs in a runtime, where another one must not be waited for.
+        // Dropping a runtime blocks, which is not allowed inside the test's runtime.
         if let Some(runtime) = self.runtime.get_mut().take() {
             runtime.shutdown_background();
         }
@@ -175,13 +175,13 @@ fn id(message: &Message) -> &str {
 }
 
 fn status(code: Code) -> Option<Status> {
-    Some(Status { code: code.into(), message: "said by the fake".to_owned() })
+    Some(Status { code: code.into(), message: "response from the fake server".to_owned() })
 }
 
 type Frames<T> = Pin<Box<dyn Stream<Item = Result<T, tonic::Status>> + Send>>;
 type Answer<T> = Result<Response<T>, tonic::Status>;
 
-/// Calls the client never makes, as `async_trait` would write them.
+/// Stubs the RPCs that the client never uses, in the form that `async_trait` expands to.
 macro_rules! never_called {
     ($($method:ident($request:ty) -> $response:ty;)*) => {
         $(
@@ -193,7 +193,7 @@ macro_rules! never_called {
                 'a: 'b,
                 Self: 'b,
             {
-                Box::pin(async { Err(tonic::Status::unimplemented("not by the fake")) })
+                Box::pin(async { Err(tonic::Status::unimplemented("not supported by the fake")) })
             }
         )*
     };
@@ -307,7 +307,7 @@ impl MessagingService for Service {
 
     type PullMessageStream = Frames<PullMessageResponse>;
 
-    /// Everything that was ever sent is one queue.
+    /// Serves all messages ever sent as a single queue.
     async fn pull_message(
         &self,
         request: Request<PullMessageRequest>,
@@ -327,7 +327,7 @@ impl MessagingService for Service {
         Ok(Response::new(Box::pin(futures::stream::iter(frames))))
     }
 
-    /// The recall handle is a message id.
+    /// Treats the recall handle as a message id.
     async fn recall_message(
         &self,
         request: Request<RecallMessageRequest>,

@@ -1,4 +1,5 @@
-//! Several broker groups are one cluster: what is created, changed and deleted in one is so in all, and one can be emptied.
+//! Tests of clusters with several broker groups: metadata changes propagate to all groups, and a
+//! group can be drained.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +11,8 @@ use crate::cluster::client;
 use crate::cluster::command;
 use crate::cluster::wait_for;
 
-/// A name server, and broker groups of one node that register there. The first one runs.
+/// A name server and two single-node broker groups that register with it. Initially only group `a`
+/// is running.
 struct BrokerGroups {
     servers: Cluster,
     a: Cluster,
@@ -33,7 +35,7 @@ impl BrokerGroups {
         Self { servers, a, b }
     }
 
-    /// Starts the second group and waits until name servers have its routes.
+    /// Starts group `b` and waits until the name server has its routes.
     fn run_b(&mut self) {
         self.b.run(0);
         wait_for("the group is in the cluster", || {
@@ -43,7 +45,7 @@ impl BrokerGroups {
     }
 }
 
-/// A field of each entry of a list.
+/// Returns the values of `field` in a JSON array of objects.
 fn names(list: &Value, field: &str) -> BTreeSet<String> {
     let entries = list.as_array().into_iter().flatten();
     entries.filter_map(|entry| Some(entry[field].as_str()?.to_owned())).collect()
@@ -59,29 +61,29 @@ fn every_broker_group_has_what_is_created_in_one() {
     broker_groups.a.ok("topic create t");
     broker_groups.a.ok("group create readers --max-attempts 5");
     broker_groups.run_b();
-    // It has taken them over before it got routes.
+    // A new group synchronizes the metadata before it appears in routes.
     assert!(topics(&broker_groups.b).contains("t"));
     assert_eq!(broker_groups.b.ok("group list --this-node")[0]["max_attempts"], 5);
 
-    // The others know of a change when the command ends.
+    // A change has reached the other groups by the time the command returns.
     broker_groups.b.ok("topic create u");
     assert!(topics(&broker_groups.a).contains("u"));
     broker_groups.a.ok("group update readers --max-attempts 6");
     assert_eq!(broker_groups.b.ok("group list --this-node")[0]["max_attempts"], 6);
 
-    // No backup of another group than the one that was named.
+    // A backup must not be taken from a group other than the one named.
     let place = broker_groups.a.dir.path().join("backups");
     let refused =
         broker_groups.a.cli(&format!("backup create {} --broker-group b", place.display()));
     assert_eq!(refused.code(), 4);
     assert!(refused.err().contains("ask a node of b"), "{}", refused.err());
 
-    // Nor is a node removed from a group that was not named.
+    // With several groups, removing a node requires naming its group.
     let refused = broker_groups.a.cli("cluster remove-node 1");
     assert_eq!(refused.code(), 2);
     assert!(refused.err().contains("--broker-group"), "{}", refused.err());
 
-    // All messages come, whichever group has them.
+    // A consumer receives the messages of all groups.
     let name_server = broker_groups.servers.nodes[0].client();
     client("message send t x --count 32", &name_server);
     let described = broker_groups.a.ok("topic describe t");
@@ -100,7 +102,7 @@ fn every_broker_group_has_what_is_created_in_one() {
     broker_groups.b.nodes[0].stop();
     broker_groups.a.ok("topic delete u");
     broker_groups.b.run(0);
-    wait_for("the deletion arrives", || {
+    wait_for("the deletion has propagated", || {
         let output = broker_groups.b.cli("topic list --this-node");
         let listed: Value = serde_json::from_slice(&output.stdout).ok()?;
         (names(&listed, "name") == BTreeSet::from(["t".to_owned()])).then_some(())
@@ -117,7 +119,7 @@ fn what_is_wrong_with_a_group_is_found_from_another_one() {
     broker_groups.b.wait_for_voters(&[1, 2]);
     let follower = broker_groups.b.follower();
     broker_groups.b.nodes[follower].kill();
-    // Name servers know a group without a leader for some seconds.
+    // Name servers keep listing a leaderless group for several seconds.
     let why = broker_groups.a.ok("why slow");
     let cause = why["cause"].as_str().unwrap();
     assert!(cause.contains("broker group b has no leader"), "{why}");
@@ -128,16 +130,16 @@ fn a_broker_whose_name_is_taken_deletes_nothing_elsewhere() {
     let mut broker_groups = BrokerGroups::start();
     broker_groups.a.ok("topic create t");
     broker_groups.run_b();
-    // Somebody tries something out.
+    // An operator starts an experimental broker with a group name that is already in use.
     let mut stray = Cluster::new(1);
     (stray.name_server, stray.options) =
         (broker_groups.a.name_server.clone(), broker_groups.a.options.clone());
     stray.run(0);
-    wait_for("its name is taken", || {
+    wait_for("the name conflict is reported", || {
         let status = stray.status_of(0)?;
         status["trouble"].as_str()?.contains("belongs to another group").then_some(())
     });
-    // It may have taken over the topic.
+    // The creation may fail, because the stray broker may already have synchronized the topic.
     stray.cli("topic create t");
     stray.ok("topic delete t");
     assert!(topics(&broker_groups.a).contains("t") && topics(&broker_groups.b).contains("t"));
@@ -150,7 +152,7 @@ fn a_drained_group_gives_its_topics_away_without_a_failed_send() {
     broker_groups.a.ok("topic create t");
     broker_groups.a.ok("group create readers --fifo");
     broker_groups.run_b();
-    assert!(!topics(&broker_groups.b).contains("orders"), "its messages have an order");
+    assert!(!topics(&broker_groups.b).contains("orders"), "a FIFO topic stays in one group");
     let name_server = broker_groups.servers.nodes[0].client();
     let why = broker_groups.b.ok(&format!("why not-writable orders --endpoint {name_server}"));
     assert_eq!(why["next"], "raftmq topic describe orders", "{why}");
@@ -160,24 +162,24 @@ fn a_drained_group_gives_its_topics_away_without_a_failed_send() {
     let left = broker_groups.a.ok("cluster drain-group a --no-wait");
     assert_eq!(left["can_be_removed"], false);
     client("message receive orders --group readers", &broker);
-    // The other group knows no progress.
+    // The other group has no consumer offsets for the topic, which must not count as lag.
     assert_eq!(broker_groups.a.ok("why lag readers")["cause"], "readers is not behind");
     wait_for("the topic moves", || {
         let left = broker_groups.a.ok("cluster drain-group a --no-wait");
         (left["fifo_topic_count"] == 0).then_some(())
     });
 
-    // A producer with the old route is not refused.
+    // A producer with a stale route is not rejected.
     client(send, &broker);
     assert!(topics(&broker_groups.b).contains("orders"));
-    wait_for("producers go to the other group", || {
+    wait_for("producers send to the other group", || {
         let sent = client("message send t x", &name_server);
         (sent[0]["broker_name"] == "b-1").then_some(())
     });
     let received = client("message receive orders --group readers", &name_server);
     assert_eq!(received[0]["broker_name"], "b-1");
 
-    // It comes back with what was changed meanwhile.
+    // The topic moves back with the settings that were changed in group `b`.
     broker_groups.b.ok("topic update orders --queues 32 --send-rate 500");
     broker_groups.a.ok("cluster drain-group a --cancel");
     wait_for("the topic moves back", || {
@@ -228,7 +230,7 @@ fn a_group_that_joins_deletes_nothing_and_one_of_another_cluster_is_rejected() {
     broker_groups.a.ok("group create readers");
     let sent = BTreeSet::from([send("orders", "real", &name_server)]);
 
-    // A smoke test of the new machines, before they know the name servers.
+    // Simulate a smoke test on new machines, before their name servers are configured.
     broker_groups.b.name_server.clear();
     broker_groups.b.run(0);
     broker_groups.b.wait_for_voters(&[1]);
@@ -244,7 +246,7 @@ fn a_group_that_joins_deletes_nothing_and_one_of_another_cluster_is_rejected() {
     broker_groups.b.nodes[0].stop();
     broker_groups.b.name_server.clone_from(&name_server);
     broker_groups.run_b();
-    wait_for("the cluster has compared", || topics(&broker_groups.a).contains("new").then_some(()));
+    wait_for("the metadata is merged", || topics(&broker_groups.a).contains("new").then_some(()));
     assert!(topics(&broker_groups.b).contains("orders"));
     assert_eq!(bodies(&broker_groups.a, "orders"), sent);
     assert!(names(&broker_groups.a.ok("group list --this-node"), "name").contains("readers"));
@@ -255,13 +257,13 @@ fn a_group_that_joins_deletes_nothing_and_one_of_another_cluster_is_rejected() {
     foreign.run(0);
     foreign.wait_for_voters(&[1]);
     foreign.ok("topic create foreign");
-    wait_for("it has founded its cluster", || {
+    wait_for("the foreign group has formed a cluster", || {
         foreign.nodes[0].log().contains("has joined its cluster").then_some(())
     });
     foreign.nodes[0].stop();
     foreign.name_server = name_server;
     foreign.run(0);
-    wait_for("it is rejected", || {
+    wait_for("the foreign group is rejected", || {
         let status = foreign.status_of(0)?;
         status["trouble"].as_str()?.contains("belongs to another cluster").then_some(())
     });
@@ -285,14 +287,14 @@ fn no_acknowledged_message_is_lost_while_topics_are_deleted_and_groups_go_down()
     let mut first = send_to_both("first");
     client("message send chats x --lite-topic session", &brokers[1]);
 
-    // A deletion by mistake is undone in both groups.
+    // An accidental deletion is undone in both groups.
     broker_groups.a.ok("topic delete orders");
     assert!(!topics(&broker_groups.b).contains("orders"));
     broker_groups.b.ok("topic undelete orders");
     first.extend(send_to_both("restored"));
     assert_eq!(bodies(&broker_groups.a, "orders"), first);
 
-    // One group misses that the topic is deleted, created again, and restored under another name.
+    // Group `b` is down while the topic is deleted, recreated, and restored under another name.
     broker_groups.b.nodes[0].kill();
     broker_groups.a.ok("topic delete orders");
     broker_groups.a.ok("topic create orders");
@@ -302,7 +304,7 @@ fn no_acknowledged_message_is_lost_while_topics_are_deleted_and_groups_go_down()
     broker_groups.b.run(0);
     let mut second = send_to_both("second");
 
-    // A mirror copies both groups to another cluster, while the other group crashes too.
+    // A mirror copies both groups to another cluster, while group `a` crashes too.
     let mut site = BrokerGroups::start();
     site.run_b();
     let (mirror, other) = (site.servers.add(0), site.servers.nodes[0].client());
@@ -318,20 +320,21 @@ fn no_acknowledged_message_is_lost_while_topics_are_deleted_and_groups_go_down()
             serde_json::from_slice(&site.a.cli("message peek orders --count 100").stdout).ok()?;
         (names(&peeked, "body") == *sent).then_some(())
     };
-    wait_for("the mirror has begun", || is_mirrored(&second));
+    wait_for("the mirror has started", || is_mirrored(&second));
     broker_groups.a.nodes[0].kill();
     second.insert(send("orders", "alone", &brokers[1]));
     broker_groups.a.run(0);
     second.extend(send_to_both("third"));
     wait_for("the mirror has copied the rest", || is_mirrored(&second));
     drop(site);
-    // What the consumer group of the mirror has read would count as consumed.
+    // Delete the mirror's consumer group, because the messages that it has read would count as
+    // consumed.
     let groups = names(&broker_groups.a.ok("group list"), "name");
     for name in groups.iter().filter(|name| name.starts_with("RAFTMQ_MIRROR_")) {
         broker_groups.a.ok(&format!("group delete {name}"));
     }
 
-    // A group that is drained is not empty before everything in it is consumed.
+    // A draining group is not empty until all its messages are consumed.
     let left = || -> Value {
         wait_for("the group is being drained", || {
             let output = broker_groups.a.cli("cluster drain-group b --no-wait");

@@ -1,6 +1,7 @@
-//! `raftmq` in processes of its own, and its client library. One program, since each takes long to build.
+//! Integration tests that run `raftmq` as child processes, and tests of the client library. They
+//! share one test binary, because each binary is slow to build.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 mod backup;
 mod binary;

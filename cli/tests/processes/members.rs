@@ -1,5 +1,5 @@
-//! Who belongs to a group, with real processes: members that are added, removed, replaced, copied, moved
-//! and killed in the middle of it.
+//! Membership tests with real processes: nodes are added, removed, replaced, duplicated, moved to
+//! new addresses, and killed during these changes.
 
 use std::process::Command;
 use std::time::Duration;
@@ -47,7 +47,7 @@ fn a_copy_of_the_only_node_ends() {
     a_copy_ends(Cluster::start(1), &[1]);
 }
 
-/// Runs a copy of a follower, or of the only node.
+/// Starts a copy of a follower, or of the only node, and asserts that the copy exits.
 fn a_copy_ends(mut cluster: Cluster, voters: &[u64]) {
     let victim = if voters.len() == 1 { 0 } else { cluster.follower() };
     let copy = cluster.copy_of(victim);
@@ -73,7 +73,7 @@ fn a_process_that_stands_still_keeps_its_node_id() {
     cluster.nodes[victim].signal("STOP");
     let stray = cluster.copy_of(victim);
     cluster.run(stray);
-    wait_for("it is told why it waits", || {
+    wait_for("the second process logs why it is waiting", || {
         cluster.nodes[stray].log().contains("takes connections").then_some(())
     });
     cluster.nodes[victim].signal("CONT");
@@ -91,12 +91,12 @@ fn a_lost_node_comes_back_by_itself_with_another_disk_and_address() {
     cluster.run(successor);
     cluster.wait_for_voters(&[1, 2, 3]);
     cluster.send(successor);
-    // It counts: without it there would be no majority.
+    // The successor votes: without it, there would be no quorum after this kill.
     let other = (0..3).find(|node| *node != victim && *node != cluster.leader()).unwrap();
     cluster.nodes[other].kill();
     cluster.send(successor);
 
-    // The old one returns, and must not take part.
+    // The replaced node returns, and must not rejoin.
     cluster.run(victim);
     assert_eq!(cluster.nodes[victim].wait_for_exit(), Some(2));
 }
@@ -112,7 +112,8 @@ fn a_group_grows_and_shrinks_under_load() {
         assert_eq!(added["added_node_id"], id);
     }
     assert_eq!(cluster.voters(), [1, 2, 3, 4, 5]);
-    // The leader first: it hands over. Not the node that the load is sent to.
+    // Make node 2 the leader and remove it first, which forces a leadership transfer. The load is
+    // sent to node 1, which stays.
     cluster.ok("cluster transfer-leader --to 2");
     for id in [2, 3] {
         assert_eq!(cluster.ok(&format!("cluster remove-node {id}"))["removed_node_id"], id);
@@ -122,8 +123,8 @@ fn a_group_grows_and_shrinks_under_load() {
     assert_eq!(report["errors"], 0, "{report}");
     assert!(report["messages"].as_u64().unwrap() > 100, "{report}");
 
-    // A removed node says so, and the clients that still know it get answers.
-    wait_for("node 2 knows that it was removed", || {
+    // A removed node reports its removal, and still serves the clients that are connected to it.
+    wait_for("node 2 reports its removal", || {
         let status = cluster.status_of(1)?;
         (status["membership"] == "none").then_some(())
     });
@@ -133,9 +134,9 @@ fn a_group_grows_and_shrinks_under_load() {
     let term = |cluster: &Cluster| cluster.status_of(0).unwrap()["term"].clone();
     let before = term(&cluster);
     std::thread::sleep(Duration::from_secs(2));
-    assert_eq!(term(&cluster), before, "removed nodes disturb nobody");
+    assert_eq!(term(&cluster), before, "removed nodes must not cause elections");
 
-    // It passes them on to the next leader, too.
+    // The removed node also forwards requests to the next leader.
     let changes = || cluster.nodes[1].counter("raftmq_leader_changes_total");
     let before = changes();
     let next = if cluster.nodes[cluster.leader()].id == 4 { 5 } else { 4 };
@@ -158,7 +159,7 @@ fn a_node_whose_loss_would_end_the_group_stays() {
     cluster.ok(&format!("cluster remove-node {dead}"));
     assert_eq!(cluster.cli(&format!("cluster remove-node {dead}")).code(), 3);
 
-    // Down to one, which no longer needs anybody.
+    // Shrink the group to one node, which must then work without the others.
     cluster.ok(&format!("cluster remove-node {other}"));
     let last = cluster.cli(&format!("cluster remove-node {leader}"));
     assert!(last.err().contains("it is the last one"), "{}", last.err());
@@ -169,7 +170,8 @@ fn a_node_whose_loss_would_end_the_group_stays() {
     cluster.run(leader);
     cluster.send(leader);
 
-    // Nor may it count on anybody, though it is configured with the others.
+    // With a truncated log, the node must exit instead of waiting for the removed nodes, although
+    // its configuration still lists them.
     cluster.nodes[leader].kill();
     let segments = std::fs::read_dir(cluster.nodes[leader].dir.join("log")).unwrap();
     let segments = segments.map(|file| file.unwrap().path());
@@ -203,13 +205,13 @@ fn a_node_is_spared_only_while_all_others_are_ready() {
     cluster.nodes[first].kill();
     assert_refused(&cluster, "does not answer");
 
-    // Alone, a node still knows who led when it was stopped.
+    // A node that restarts alone still remembers the last leader, but must not report ready.
     for node in 0..3 {
         cluster.nodes[node].kill();
     }
     cluster.run(first);
-    wait_for("the node answers", || cluster.status_of(first));
-    wait_for("it says that it is not ready", || {
+    wait_for("the node responds", || cluster.status_of(first));
+    wait_for("the node reports that it is not ready", || {
         let answer = cluster.nodes[first].http_get("/readyz");
         let is_silent = answer.contains("has not heard from a leader");
         (answer.starts_with("HTTP/1.0 503") && is_silent).then_some(())
@@ -230,17 +232,17 @@ fn routes_leave_out_a_node_while_it_is_drained() {
         };
         cluster.nodes.iter().all(agrees).then_some(())
     };
-    wait_for("all routes have the node", || all_routes_have_it(true));
+    wait_for("all routes include the node", || all_routes_have_it(true));
 
     let begun = Instant::now();
     let line = format!("cluster drain-node {} --wait-for-clients 5s", drained.id);
     let drain = spawn(cluster.command(&line));
-    wait_for("no route has it", || all_routes_have_it(false));
+    wait_for("no route includes the node", || all_routes_have_it(false));
     let output = drain.wait_with_output().unwrap();
     assert!(output.status.success(), "{}", output.err());
     assert!(begun.elapsed() >= Duration::from_secs(5));
-    wait_for("no route has it when it may stop", || all_routes_have_it(false));
-    wait_for("it did not stop, so routes have it again", || all_routes_have_it(true));
+    wait_for("no route includes the node after the drain", || all_routes_have_it(false));
+    wait_for("routes include the node again, as it did not stop", || all_routes_have_it(true));
 }
 
 #[test]
@@ -255,7 +257,7 @@ fn a_drained_node_takes_the_place_of_a_dead_one_in_routes() {
     cluster.ok(&format!("cluster drain-node {} --wait-for-clients 0s", cluster.nodes[drained].id));
 
     cluster.nodes[dead].kill();
-    wait_for("the route leaves out the dead node", || {
+    wait_for("the route excludes the dead node", || {
         let brokers = route()?.brokers;
         assert_eq!(brokers.len(), 2);
         brokers.iter().all(|it| it.address != dead_address).then_some(())
@@ -280,7 +282,7 @@ fn a_node_that_does_not_answer_at_once_is_asked_again_before_it_stops() {
 fn the_only_node_is_replaced_by_one_that_has_everything() {
     let mut cluster = Cluster::start(1);
     let bytes = |cluster: &Cluster, node: usize| {
-        wait_for("the node answers", || cluster.status_of(node)?["log_bytes"].as_u64())
+        wait_for("the node responds", || cluster.status_of(node)?["log_bytes"].as_u64())
     };
     while bytes(&cluster, 0) < 4 << 20 {
         cluster.fill(0);
@@ -290,7 +292,7 @@ fn the_only_node_is_replaced_by_one_that_has_everything() {
     let peer = cluster.nodes[successor].peer();
     let replaced = cluster.ok(&format!("cluster replace-node 1 {peer}"));
     assert_eq!(replaced["added_node_id"], 2);
-    assert!(bytes(&cluster, successor) >= all, "of {all} bytes");
+    assert!(bytes(&cluster, successor) >= all, "expected at least {all} bytes");
     assert_eq!(cluster.voters(), [2]);
     cluster.nodes[0].kill();
     cluster.send(successor);
@@ -302,7 +304,7 @@ fn the_only_node_is_replaced_by_one_that_has_everything() {
 #[test]
 fn a_node_that_joins_tells_how_far_it_is() {
     let mut cluster = Cluster::new(1);
-    // What retention leaves would take a quarter of a minute to send.
+    // At this transfer rate, sending the retained log would take about 15 s.
     let options = [
         "--segment-bytes=1048576",
         "--retention-bytes=4194304",
@@ -314,11 +316,11 @@ fn a_node_that_joins_tells_how_far_it_is() {
     cluster.wait_for_voters(&[1]);
     cluster.ok("topic create t");
     let first =
-        || wait_for("the node answers", || cluster.status_of(0)?["message_first_index"].as_u64());
+        || wait_for("the node responds", || cluster.status_of(0)?["message_first_index"].as_u64());
     while first() <= 1 {
         cluster.fill(0);
     }
-    wait_for("the oldest messages are gone", || {
+    wait_for("retention has deleted the oldest messages", || {
         (cluster.status_of(0)?["log_bytes"].as_u64()? < 6 << 20).then_some(())
     });
     cluster.ok("cluster snapshot");
@@ -326,7 +328,7 @@ fn a_node_that_joins_tells_how_far_it_is() {
     let node = cluster.run_new(2);
     let peer = cluster.nodes[node].peer();
     let add = spawn(cluster.command(&format!("cluster add-node {peer}")));
-    let status = wait_for("the new node is on its way", || {
+    let status = wait_for("the new node is fetching the log", || {
         let status = cluster.status_of_member(0, 2)?;
         let (fetched, total) = (&status["fetched_bytes"], &status["fetch_total_bytes"]);
         (0 < fetched.as_u64()? && fetched.as_u64() < total.as_u64() && total.as_u64()? > 2 << 20)
@@ -349,10 +351,10 @@ fn a_node_that_joins_tells_how_far_it_is() {
     assert!(cluster.nodes[node].counter(fetched_bytes) > kept_bytes / 2);
 
     cluster.nodes[node].kill();
-    // The command asks how far it is twice a second.
+    // Keep the node down for a second, because `add-node` polls its progress twice per second.
     std::thread::sleep(Duration::from_secs(1));
     cluster.run(node);
-    wait_for("it answers again", || cluster.status_of(node));
+    wait_for("the node responds again", || cluster.status_of(node));
     let changed = cluster.ok("config set transfer_bytes_per_second 0 --node 1");
     assert_eq!(changed[0]["settings"][0]["after_restart"], "262144", "{changed}");
     let added = add.wait_with_output().unwrap();
@@ -360,15 +362,15 @@ fn a_node_that_joins_tells_how_far_it_is() {
     assert_eq!(cluster.voters(), [1, 2]);
     let answer = cluster.nodes[node].http_get("/startupz");
     assert!(answer.starts_with("HTTP/1.0 200"), "{answer}");
-    // It has resumed, and has not fetched that segment again.
+    // The transfer resumed without fetching the complete segment again.
     let total = status["fetch_total_bytes"].as_u64().unwrap();
     let fetched = cluster.nodes[node].counter(fetched_bytes);
     assert!(
         fetched + kept_bytes / 2 < total,
-        "{fetched} of {total} bytes, and it had {kept_bytes}"
+        "fetched {fetched} of {total} bytes, although {kept_bytes} were already present"
     );
 
-    wait_for("the founder says that its configuration is out of date", || {
+    wait_for("the initial member reports that its configuration is out of date", || {
         let status = cluster.status_of(0)?;
         status["trouble"].as_str()?.contains("`members` names only this node").then_some(())
     });
@@ -384,22 +386,22 @@ fn a_replaced_node_leaves_no_dead_voter_though_the_leader_dies_meanwhile() {
     let peer = cluster.nodes[node].peer();
     let replace = cluster.command(&format!("cluster replace-node {dead_id} {peer}"));
     let replace = spawn(replace);
-    wait_for("the change is on record", || cluster.has_member(6).then_some(()));
+    wait_for("the new member is recorded", || cluster.has_member(6).then_some(()));
     let leader = cluster.leader();
     cluster.nodes[leader].kill();
     let replaced = replace.wait_with_output().unwrap();
     assert_eq!(replaced.code(), 0, "{}", replaced.err());
     let mut expected: Vec<u64> = (1..=6).filter(|id| *id != dead_id).collect();
     assert!(!cluster.has_member(dead_id));
-    wait_for("the new node votes", || (cluster.voters() == expected).then_some(()));
+    wait_for("the new node is a voter", || (cluster.voters() == expected).then_some(()));
 
-    // The same for a removal.
+    // A removal also completes when the leader crashes.
     cluster.run(leader);
     cluster.wait_for_voters(&expected);
     let leader = cluster.leader();
     let gone = cluster.nodes[cluster.follower()].id;
     let remove = spawn(cluster.command(&format!("cluster remove-node {gone}")));
-    wait_for("the removal is on record", || {
+    wait_for("the removal is recorded", || {
         let broker_group = cluster.broker_group_of(leader);
         let member = broker_group["members"].as_array()?.iter().find(|it| it["node_id"] == gone);
         member.is_none_or(|it| it["leaving"] == true).then_some(())
@@ -409,9 +411,9 @@ fn a_replaced_node_leaves_no_dead_voter_though_the_leader_dies_meanwhile() {
     assert_eq!(removed.code(), 0, "{}", removed.err());
     expected.retain(|id| *id != gone);
     assert!(!cluster.has_member(gone));
-    wait_for("the others vote", || (cluster.voters() == expected).then_some(()));
+    wait_for("the remaining nodes are the voters", || (cluster.voters() == expected).then_some(()));
 
-    // What the tables of nobody know yet is in the log of all.
+    // Membership changes that no state store has persisted yet are recovered from the log.
     for node in &mut cluster.nodes {
         node.kill();
     }
@@ -430,7 +432,7 @@ fn nodes_may_change_their_addresses_one_or_all() {
     cluster.nodes[mover].stop();
     cluster.relocate(mover);
     cluster.run(mover);
-    wait_for("the others know the new address", || {
+    wait_for("the leader reports the new address", || {
         let member = cluster.status_of_member(cluster.leader(), cluster.nodes[mover].id)?;
         (member["peer_address"] == cluster.nodes[mover].peer()).then_some(())
     });
@@ -451,7 +453,7 @@ fn nodes_may_change_their_addresses_one_or_all() {
         cluster.send(node);
     }
     cluster.wait_for_voters(&[1, 2, 3]);
-    wait_for("all addresses are on record", || {
+    wait_for("all new addresses are recorded", || {
         (0..3)
             .all(|node| {
                 let member = cluster.status_of_member(0, cluster.nodes[node].id);
@@ -470,17 +472,18 @@ fn founders_that_die_while_a_group_is_created_end_up_in_one_group() {
     });
 }
 
-/// `moment` milliseconds after all founders run.
+/// Bootstraps a group, and crashes two nodes `moment` milliseconds after all initial members have
+/// started.
 fn found_while_some_die(moment: u64) {
     let mut cluster = Cluster::new(3);
     for node in 0..3 {
         cluster.run(node);
     }
-    wait_for("the founders look for each other", || {
+    wait_for("all initial members have started", || {
         (0..3).all(|node| cluster.broker_group_of(node).is_object()).then_some(())
     });
     std::thread::sleep(Duration::from_millis(moment));
-    // The creator loses its disk, and another one dies.
+    // The node that creates the group loses its disk, and a second node crashes.
     cluster.nodes[0].kill();
     std::fs::remove_dir_all(&cluster.nodes[0].dir).unwrap();
     cluster.run(0);
@@ -512,23 +515,24 @@ fn a_name_stays_with_the_group_that_had_it_first() {
     assert_eq!(wait_for("there is a route", route), real.nodes[0].client());
 
     create(&mut stray);
-    // Another term than that of the real group.
+    // Restart, so that the stray group's term differs from the real group's term.
     stray.nodes[0].stop();
     stray.run(0);
     let is_refused = |stray: &Cluster| {
         let trouble = stray.status_of(0)?["trouble"].as_str()?.to_owned();
         trouble.contains("belongs to another group").then_some(())
     };
-    wait_for("the later group is refused", || is_refused(&stray));
+    wait_for("the second group is rejected", || is_refused(&stray));
     assert_eq!(route(), Some(real.nodes[0].client()));
 
     servers.nodes[0].kill();
-    wait_for("the name server is missed", || is_refused(&stray).is_none().then_some(()));
+    wait_for("the name server outage is detected", || is_refused(&stray).is_none().then_some(()));
     servers.run_name_server(0);
-    wait_for("the later group is refused again", || is_refused(&stray));
+    wait_for("the second group is rejected again", || is_refused(&stray));
     assert_eq!(wait_for("there is a route", route), real.nodes[0].client());
 
-    // The group is recreated in the same place: no other one gets its name meanwhile.
+    // The real group is recreated at the same address. The stray group must not take over the name
+    // in between.
     real.nodes[0].kill();
     std::fs::remove_dir_all(&real.nodes[0].dir).unwrap();
     create(&mut real);

@@ -1,4 +1,5 @@
-//! Corrupt data, accepted loss and `raftmq cluster recover`. Every recovery ends with [`check_recovered`].
+//! Corrupt data, accepted loss and `raftmq cluster recover`. Every recovery ends with
+//! [`check_recovered`].
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -15,12 +16,13 @@ use crate::cluster::Outcome;
 use crate::cluster::client;
 use crate::cluster::wait_for;
 
-/// The options with which a few MiB of messages make the log shrink.
+/// Broker options under which a few MiB of messages trigger retention.
 const SMALL_LOG: [&str; 3] =
     ["--segment-bytes=1048576", "--retention-interval-ms=200", "--retention-bytes=4194304"];
 
-/// Checks that the group of the only running node works: it adds two nodes, lets each node lead and serve the messages
-/// of `topics`, compares the state hashes, takes a backup, and sees the log shrink.
+/// Checks that the recovered single-node group works. It adds two nodes, makes each node lead and
+/// serve the messages of `topics`, compares the state hashes, takes a backup, and waits for
+/// retention to shrink the log.
 pub fn check_recovered(cluster: &mut Cluster, topics: &[&str]) {
     let read =
         |cluster: &Cluster| Vec::from_iter(topics.iter().map(|topic| messages(cluster, topic)));
@@ -34,7 +36,7 @@ pub fn check_recovered(cluster: &mut Cluster, topics: &[&str]) {
     }
     for id in [11, 12, first_id] {
         lead(cluster, id);
-        assert!(read(cluster) == expected, "node {id} has other messages");
+        assert!(read(cluster) == expected, "node {id} has different messages");
     }
     wait_for_equal_states(cluster);
     let place = cluster.dir.path().join("last-backup");
@@ -67,7 +69,7 @@ fn bodies(messages: &[Value]) -> BTreeSet<&str> {
 
 fn lead(cluster: &Cluster, id: u64) {
     let transfer = format!("cluster transfer-leader --to {id}");
-    wait_for("the node leads", || {
+    wait_for("the node is the leader", || {
         (cluster.nodes[cluster.leader()].id == id || cluster.cli(&transfer).code() == 0)
             .then_some(())
     });
@@ -86,13 +88,14 @@ fn wait_for_equal_states(cluster: &Cluster) {
     });
 }
 
-/// Sends more than one small segment.
+/// Sends enough data to fill a `SMALL_LOG` segment.
 fn fill(cluster: &Cluster, topic: &str) {
     let endpoint = cluster.nodes[cluster.leader()].client();
     client(&format!("message send {topic} {} --count 12", "x".repeat(100_000)), &endpoint);
 }
 
-/// Starts a group with the one-queue topic `orders`, which holds `order-0` to `order-4`, each in its own entry.
+/// Starts a group with the one-queue topic `orders`, which holds `order-0` to `order-4`, each in
+/// its own entry.
 fn start(count: u64, options: &[&str]) -> Cluster {
     let mut cluster = Cluster::new(count);
     cluster.options = options.iter().map(|it| it.to_string()).collect();
@@ -107,7 +110,8 @@ fn start(count: u64, options: &[&str]) -> Cluster {
     cluster
 }
 
-/// Flips a bit in the length of the entry that holds `text`, so that a reader must search for the next entry. Returns its index.
+/// Flips a bit in the length of the entry that holds `text`, so that a reader must search for the
+/// next entry. Returns its index.
 fn corrupt(data: &Path, text: &str) -> u64 {
     let mut found = None;
     inspect(&data.join("log"), |entry| {
@@ -182,7 +186,7 @@ fn one_corrupt_entry_loses_one_message_and_the_sources_stay_unchanged() {
 #[test]
 fn a_corrupt_entry_that_was_never_applied_does_not_take_the_later_ones() {
     let mut cluster = start(1, &[]);
-    // The state store has not been flushed.
+    // Kill the node, so that its state store is not flushed.
     cluster.nodes[0].kill();
     let index = corrupt(&cluster.nodes[0].dir, "order-2");
     let recover = format!("cluster recover --data-dir {}", cluster.nodes[0].dir.display());
@@ -286,7 +290,7 @@ fn a_node_with_a_wrong_state_rebuilds_it() {
     cluster.nodes[wrong].stop();
     let store = StateStore::open(&cluster.nodes[wrong].dir.join("state")).unwrap();
     let mut batch = store.batch(store.applied().state_hash);
-    // This is the index of all queues.
+    // This key range holds the index entries of all queues.
     batch.delete_range(&[3], &[4]);
     store.write(batch, store.applied().position.unwrap()).unwrap();
     store.flush().unwrap();
@@ -322,12 +326,12 @@ fn an_older_copy_of_a_data_directory_rejoins_as_a_learner() {
     std::fs::remove_dir_all(&data).unwrap();
     std::fs::rename(&older, &data).unwrap();
     cluster.run(node);
-    wait_for("it is rejected", || {
+    wait_for("the older copy is rejected", || {
         cluster.nodes[node].log().contains("is an older copy").then_some(())
     });
     let is_replaced =
         || cluster.nodes.iter().any(|it| it.log().contains("came back with another disk"));
-    wait_for("it has a new identity", || is_replaced().then_some(()));
+    wait_for("the node has a new identity", || is_replaced().then_some(()));
     cluster.wait_for_voters(&[1, 2, 3]);
     wait_for_equal_states(&cluster);
 }

@@ -1,5 +1,5 @@
-//! A running group gets TLS between its nodes without a pause, and new certificates without a restart. What the log tells of
-//! operators, and keeps secret.
+//! Tests of enabling TLS without downtime, reloading certificates without a restart, the audit log,
+//! and keeping secrets out of logs.
 
 use std::io::Read;
 use std::io::Write;
@@ -23,10 +23,10 @@ use crate::cluster::command;
 use crate::cluster::new_host;
 use crate::cluster::wait_for;
 
-/// Writes the certificate `node`, which all nodes share here, or a new one in its place.
+/// Creates or renews the certificate `node`, which all nodes share in these tests.
 fn init_security(directory: &str) {
     let made = command(&["init-security", "node", "--directory", directory])
-        // That of the environment may be what has to be made again.
+        // The command must work when the CA named in the environment is the one to be recreated.
         .env("RAFTMQ_TLS_CA", "/nonexistent")
         .output()
         .unwrap();
@@ -61,7 +61,7 @@ fn a_group_is_switched_to_tls_node_by_node_and_renews_its_certificates() {
     }
 
     let variables = std::mem::take(&mut cluster.variables);
-    assert!(!cluster.cli("cluster status").status.success(), "it has no certificate");
+    assert!(!cluster.cli("cluster status").status.success(), "a certificate must be required");
     cluster.variables = variables;
     cluster.ok("cluster status");
 
@@ -87,7 +87,7 @@ fn a_relayed_call_has_the_address_of_its_client_and_no_client_can_claim_another(
         format!("--tls-certificate={directory}/node.crt"),
         format!("--tls-key={directory}/node.key"),
         format!("--tls-ca={directory}/ca.crt"),
-        // Even where no port demands a certificate, a claim needs one.
+        // A forwarded address is trusted only with a certificate, even if no port requires one.
         "--plaintext=everybody".to_owned(),
     ];
     let mut name_servers = Cluster::new(1);
@@ -112,12 +112,12 @@ fn a_relayed_call_has_the_address_of_its_client_and_no_client_can_claim_another(
 
     let runtime = tokio::runtime::Runtime::new().unwrap();
     for server in [name_server, cluster.nodes[0].client()] {
-        wait_for("the allowed address sends", || {
+        wait_for("a send from the allowed address succeeds", || {
             runtime.block_on(send(&server, allowed, other)).filter(|code| *code == Code::Ok)
         });
         let claimed = runtime.block_on(send(&server, other, allowed));
         assert_eq!(claimed, Some(Code::Unauthorized), "{server}");
-        // The first time, only the name server can have told this address.
+        // In the first iteration, the broker can only have this address from the name server.
         wait_for("the audit log names the client", || {
             let (log, from) = (cluster.nodes[0].log(), format!("from={other} "));
             log.lines().any(|it| it.contains("refused") && it.contains(&from)).then_some(())
@@ -125,7 +125,8 @@ fn a_relayed_call_has_the_address_of_its_client_and_no_client_can_claim_another(
     }
 }
 
-/// Sends a message as the user `shop` from one address, and claims to relay it for another. `None`: there was no answer.
+/// Sends a message as the user `shop` from the address `from`, claiming to forward it for
+/// `claimed`. Returns `None` if there is no response.
 async fn send(server: &str, from: IpAddr, claimed: IpAddr) -> Option<Code> {
     let endpoint = Endpoint::from_shared(format!("http://{server}")).unwrap();
     let channel = endpoint.local_address(Some(from)).connect().await.ok()?;
@@ -145,7 +146,7 @@ async fn send(server: &str, from: IpAddr, claimed: IpAddr) -> Option<Code> {
     Some(answer.into_inner().status?.code())
 }
 
-/// One node with access control. Commands sign as its first user.
+/// Starts one node that requires authentication. Commands authenticate as its first user.
 fn start_with_first_user() -> Cluster {
     let mut cluster = Cluster::new(1);
     cluster.options =
@@ -160,7 +161,7 @@ fn start_with_first_user() -> Cluster {
 fn commands_in_the_environment_of_a_broker_sign_as_its_first_user() {
     let mut cluster = start_with_first_user();
     cluster.variables.clear();
-    assert!(!cluster.cli("cluster status").status.success(), "nobody has signed it");
+    assert!(!cluster.cli("cluster status").status.success(), "an unsigned request must fail");
 }
 
 #[test]
@@ -169,10 +170,10 @@ fn the_log_tells_what_operators_did_and_who_was_refused_but_no_secrets() {
     cluster.ok("user create shop --secret-key not-for-logs-either");
     let keys = [("RAFTMQ_ACCESS_KEY", "shop"), ("RAFTMQ_SECRET_KEY", "not-for-logs-either")];
     cluster.variables = keys.map(|(name, value)| (name, value.to_owned())).into();
-    wait_for("the user is known, and refused", || {
+    wait_for("the user is authenticated but not authorized", || {
         cluster.cli("topic create t").err().contains("user shop needs Create").then_some(())
     });
-    // One of RocketMQ's tools, which has a client consume a message.
+    // RocketMQ's admin tools send this request to make a client consume a message.
     let admin: Credentials = "admin:not-for-logs".parse().unwrap();
     let give = Frame::request(codes::CONSUME_MESSAGE_DIRECTLY).with("clientId", "some-client");
     let mut connection = TcpStream::connect(cluster.nodes[0].client()).unwrap();
@@ -183,14 +184,14 @@ fn the_log_tells_what_operators_did_and_who_was_refused_but_no_secrets() {
         &["audit", "refused", "user=\"shop\"", "create_topic"],
         &["audit", "failed", "admin", "some-client"],
     ] {
-        wait_for(&format!("the log has {texts:?}"), || {
+        wait_for(&format!("the log contains {texts:?}"), || {
             let log = cluster.nodes[0].log();
             log.lines().any(|line| texts.iter().all(|it| line.contains(it))).then_some(())
         });
     }
     let log = cluster.nodes[0].log();
     let page = cluster.nodes[0].http_get("/metrics");
-    // Dashboards for RocketMQ select every metric by its cluster.
+    // RocketMQ dashboards filter every metric by the `cluster` label.
     let latency = page.lines().find(|line| line.starts_with("rocketmq_rpc_latency"));
     assert!(latency.is_some_and(|line| line.contains("cluster=")), "{page}");
     let mut print = command(&["broker", "--print-config"]);
@@ -201,13 +202,13 @@ fn the_log_tells_what_operators_did_and_who_was_refused_but_no_secrets() {
         assert!(text.contains(expected) && !text.contains("not-for-logs"), "{text}");
     }
 
-    // The files of the node hold them: other users of this machine cannot read those.
+    // The node's files contain secret keys, so other local users must not have access.
     for file in std::fs::read_dir(&cluster.nodes[0].dir).unwrap() {
         let file = file.unwrap();
         assert_eq!(file.metadata().unwrap().mode() & 0o007, 0, "{file:?}");
     }
 
-    // A core dump would hold them.
+    // A core dump would contain secret keys.
     let process = cluster.nodes[0].process.as_ref().unwrap().id();
     let limits = std::fs::read_to_string(format!("/proc/{process}/limits")).unwrap();
     let core = limits.lines().find_map(|line| line.strip_prefix("Max core file size")).unwrap();
@@ -228,7 +229,7 @@ fn a_recall_in_the_console_is_in_the_audit_log() {
     let sent = ask("?delay_ms=3600000", "later");
     let recall = serde_json::json!({ "recall_handle": sent["recall_handle"] });
     assert_eq!(ask("/recall", &recall.to_string())["message_id"], sent["message_id"]);
-    wait_for("the change is noted", || {
+    wait_for("the recall is in the audit log", || {
         let log = cluster.nodes[0].log();
         log.lines().any(|it| it.contains("audit") && it.contains("recall_message")).then_some(())
     });

@@ -1,4 +1,5 @@
-# One machine is enough, and everybody can do everything. deploy/kubernetes/ is made with these values.
+# For development: runs on one machine, without TLS or authentication. deploy/kubernetes/ is
+# generated from these values.
 spread: preferred
 broker:
   drainSeconds: 120

@@ -1,4 +1,4 @@
-# As prod.yaml, in three zones: the group goes on without one of them.
+# Like prod.yaml, but spread across three zones, so that a group survives the loss of one zone.
 spread: zones
 broker:
   storage:

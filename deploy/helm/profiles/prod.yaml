@@ -1,4 +1,4 @@
-# Three machines or more, and the Prometheus operator.
+# For production: requires at least three machines and the Prometheus operator.
 broker:
   storage:
     size: 200Gi

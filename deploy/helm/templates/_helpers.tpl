@@ -1,10 +1,10 @@
-{{/* What the schema of the values cannot say in words. */}}
+{{/* Validates the values where the schema cannot give a helpful error message. */}}
 {{- define "raftmq.check" }}
 {{- if and .Values.security.users (not .Values.security.tls) }}
-{{- fail "security.users needs security.tls: without TLS, anybody in the network can act as any user. Turn both on, or both off" }}
+{{- fail "security.users requires security.tls: without TLS, an attacker on the network can impersonate any user; enable both or disable both" }}
 {{- end }}
 {{- if and (ne .Values.external.access "none") (not .Values.external.domain) }}
-{{- fail "external.access needs external.domain: clients are sent to names in it" }}
+{{- fail "external.access requires external.domain, which brokers advertise to clients" }}
 {{- end }}
 {{- $taken := dict }}
 {{- range $group, $own := .Values.groups }}
@@ -14,21 +14,21 @@
 {{- end }}
 {{- $_ := set $taken $ports $group }}
 {{- if not (regexMatch "^broker-[a-z]+$" $group) }}
-{{- fail (printf "groups has %s: the name of a group is broker- and letters, such as broker-b" $group) }}
+{{- fail (printf "invalid group name %s: expected broker- followed by lowercase letters, such as broker-b" $group) }}
 {{- end }}
 {{- $name := include "raftmq.name" (dict "release" $.Release.Name "group" $group) }}
 {{- if gt (len $name) 52 }}
-{{- fail (printf "%s has more than the 52 characters that the name of a StatefulSet can have: choose a shorter name for the release or the group" $name) }}
+{{- fail (printf "%s exceeds the limit of 52 characters for a StatefulSet name; choose a shorter name for the release or the group" $name) }}
 {{- end }}
 {{- end }}
 {{- end }}
 
-{{/* What the objects of a group are called. Those of the first one were named before there could be others. */}}
+{{/* The name of a group's objects. broker-a keeps the name from before the chart supported several groups. */}}
 {{- define "raftmq.name" -}}
 {{ .release }}-{{ eq .group "broker-a" | ternary "broker" .group }}
 {{- end }}
 
-{{/* A Service for clients outside. It leads to ready pods only. `digits` begin its node ports, which end as its ports do. */}}
+{{/* A Service for external clients. Each node port is `digits` followed by the last two digits of the Service port. */}}
 {{- define "raftmq.external" }}
 {{- $external := .root.Values.external }}
 {{- $is_node_port := eq $external.access "nodePorts" }}
@@ -43,7 +43,7 @@ metadata:
 spec:
   type: {{ $is_node_port | ternary "NodePort" "LoadBalancer" }}
   {{- if contains "pod-name" .selector }}
-  # Of one node: it serves while its pod terminates and clients move.
+  # A per-node Service keeps routing while its pod terminates and clients move to other nodes.
   publishNotReadyAddresses: true
   {{- end }}
   selector: {{ .selector }}
@@ -58,10 +58,10 @@ spec:
   {{- end }}
 {{- end }}
 
-{{/* Fields of every pod. */}}
+{{/* The fields that all pods share. */}}
 {{- define "raftmq.pod" -}}
 automountServiceAccountToken: false
-# The variables it would add begin with RAFTMQ_, like those that are configuration.
+# Service link variables would start with RAFTMQ_ and collide with the configuration variables.
 enableServiceLinks: false
 securityContext:
   runAsNonRoot: true
@@ -77,12 +77,12 @@ securityContext:
 {{- end }}
 {{- end }}
 
-{{/* Where pods with the same `labels` go: see `spread` in the values. */}}
+{{/* The placement of pods with the same `labels`. See `spread` in values.yaml. */}}
 {{- define "raftmq.spread" -}}
 affinity:
   podAntiAffinity:
 {{- if eq .spread "preferred" }}
-    # So that one machine is enough to try it. The chart's other profiles require a machine for each.
+    # Allows a trial on one machine. The chart's other profiles require one machine per pod.
     preferredDuringSchedulingIgnoredDuringExecution:
       - weight: 100
         podAffinityTerm:
@@ -97,14 +97,14 @@ topologySpreadConstraints:
     maxSkew: 1
     whenUnsatisfiable: {{ eq .spread "zones" | ternary "DoNotSchedule" "ScheduleAnyway" }}
     {{- if eq .spread "zones" }}
-    # In two zones, one would have two of three nodes.
+    # With only two zones, one zone would hold a quorum of the nodes.
     minDomains: 3
     {{- end }}
     labelSelector: {matchLabels: {{ .labels }}}
 {{- end }}
 {{- end }}
 
-{{/* Fields of every container. */}}
+{{/* The fields that all containers share. */}}
 {{- define "raftmq.container" -}}
 image: {{ .Values.image }}
 imagePullPolicy: IfNotPresent
@@ -112,12 +112,12 @@ securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
   capabilities: {drop: [ALL]}
-# More settings of all servers, if there are any: README.md.
+# Optional extra settings for all servers. See README.md.
 envFrom:
   - configMapRef: {name: {{ .Release.Name }}-security, optional: true}
 {{- end }}
 
-{{/* Where a server finds its certificate. */}}
+{{/* The TLS environment variables. */}}
 {{- define "raftmq.tls" -}}
 {{- if .Values.security.tls }}
 - {name: RAFTMQ_TLS_CERTIFICATE, value: /security/tls.crt}
@@ -127,7 +127,7 @@ envFrom:
 {{- end }}
 {{- end }}
 
-{{/* The same, and the first user. */}}
+{{/* The TLS and authentication environment variables. */}}
 {{- define "raftmq.security" -}}
 {{- include "raftmq.tls" . }}
 {{- if .Values.security.users }}
@@ -136,7 +136,7 @@ envFrom:
 {{- end }}
 {{- end }}
 
-{{/* The files. cert-manager writes into a Secret of its own. */}}
+{{/* The volume with the certificates and the first user. cert-manager writes to a separate Secret. */}}
 {{- define "raftmq.volume" -}}
 - name: security
   projected:

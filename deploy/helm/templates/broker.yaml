@@ -1,13 +1,16 @@
-# Broker groups. A node is known by its number and its DNS name, both of which come back with the pod and its volume; a
-# pod's IP address is never written down. Needs Kubernetes 1.28 (ordinals, the label pod-index).
+# The broker groups. A node is identified by its id and its DNS name, which both survive pod
+# restarts. Pod IP addresses are never stored. Requires Kubernetes 1.28 (start ordinals and the
+# pod-index label).
 #
-# Each node has a service, and so an address that stays while its pod comes and goes: DNS answers for
-# pods are old for some seconds after a pod moved, and packets to the address of a pod that is gone are
-# answered by nobody. A service without a pod refuses connections at once, which is how clients and
-# peers learn in a millisecond what a timeout would tell them in seconds. Not always: for some tenths of
-# a second after a pod's network is gone the service still leads there, and the kernel limits how often
-# it refuses the same peer (6 at once, then one a second). A connection begun then is not answered, and
-# one that fell to the gone pod never will be: clients should give up on it early and begin another.
+# Each node has a dedicated Service, which gives it a stable IP address. Pod DNS records stay stale
+# for several seconds after a pod moves, and packets to a deleted pod are silently dropped. A
+# Service without a pod refuses connections immediately, so clients and peers detect the failure in
+# a millisecond instead of waiting for a timeout.
+#
+# There are two exceptions. The Service still routes to a deleted pod for a few hundred
+# milliseconds, and the kernel rate-limits refusals per peer (a burst of 6, then one per second). A
+# connection attempt gets no response in either case, and an attempt that was routed to the deleted
+# pod never will, so clients should use a short connect timeout and retry.
 {{- include "raftmq.check" . }}
 {{- $release := .Release.Name }}
 {{- $own_pods := dict "podSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" $release)) }}
@@ -28,7 +31,7 @@ metadata:
   name: {{ $name }}
   labels: {{ $labels }}
 spec:
-  # Governs the StatefulSet; scrapers find each pod by it.
+  # The headless Service of the StatefulSet. Metrics scrapers use it to discover the pods.
   clusterIP: None
   publishNotReadyAddresses: true
   selector: {{ $labels }}
@@ -42,7 +45,8 @@ metadata:
   name: {{ $name }}-{{ $node }}
   labels: {{ $labels }}
 spec:
-  # The nodes must find each other before a group exists, and a node is ready only within a group.
+  # A node becomes ready only as a group member, so nodes must reach each other before they are
+  # ready.
   publishNotReadyAddresses: true
   selector: {statefulset.kubernetes.io/pod-name: {{ $name }}-{{ $node }}}
   ports:
@@ -75,13 +79,14 @@ metadata:
   name: {{ $name }}
   labels: {{ $labels }}
 spec:
-  # Three nodes go on with two.
+  # A three-node group keeps its quorum with one node down.
   maxUnavailable: 1
   selector:
     matchLabels: {{ $labels }}
 ---
-# Without certificates (README.md), anybody who can connect to the peer and admin ports can do everything. So only
-# RaftMQ's own pods can. Operators work from inside one: kubectl exec {{ $name }}-1 -- raftmq cluster status
+# Without certificates (README.md), the peer and admin ports grant full access, so only RaftMQ's
+# pods may connect to them. Run admin commands inside a pod:
+#   kubectl exec {{ $name }}-1 -- raftmq cluster status
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -94,7 +99,7 @@ spec:
   ingress:
     - ports:
         - {port: client}
-        # RocketMQ 4 clients: the brokers' ports that they expect, and those of the "VIP channel".
+        # The broker ports and the "VIP channel" ports that remoting (RocketMQ 4) clients expect.
         - {port: classic-0}
         - {port: classic-1}
         - {port: classic-2}
@@ -124,9 +129,9 @@ metadata:
 spec:
   serviceName: {{ $name }}
   replicas: {{ $broker.nodes }}
-  # Node ids count from 1: so the pod's ordinal is the node id, and no script has to add one.
+  # Node ids start at 1, so the pod's ordinal can be used as the node id.
   ordinals: {start: 1}
-  # A group is founded only when all its members are up.
+  # A group bootstraps only when all of its initial members are running.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{ $labels }}
@@ -137,12 +142,13 @@ spec:
     spec:
       {{- include "raftmq.pod" $ | nindent 6 }}
       {{- include "raftmq.spread" (dict "spread" $.Values.spread "labels" $labels) | nindent 6 }}
-      # And 35 s for clients to move. After the preStop hook, a hand-over takes at most 10 s, calls under way a few seconds more.
+      # The drain wait, plus 35 s for clients to move, up to 10 s for a leadership transfer after
+      # the preStop hook, and a few seconds for in-flight requests.
       terminationGracePeriodSeconds: {{ add $broker.drainSeconds 60 }}
       containers:
         - name: broker
           {{- include "raftmq.container" $ | nindent 10 }}
-            # Keys of an object store, such as AWS_ACCESS_KEY_ID.
+            # Object store credentials, such as AWS_ACCESS_KEY_ID.
             - secretRef: {name: {{ $release }}-object-store, optional: true}
           args: [broker]
           env:
@@ -160,8 +166,8 @@ spec:
             - {name: RAFTMQ_CLIENT_ADVERTISE, value: "{{ $external.domain }}:{{ $broker.nodePorts }}$(RAFTMQ_NODE_ID)81"}
             - {name: RAFTMQ_REMOTING_ADVERTISE_PORT, value: "{{ $broker.nodePorts }}$(RAFTMQ_NODE_ID)11"}
             {{- else }}
-            # With the namespace: clients of other namespaces resolve it too. Without the cluster's
-            # domain: it has a name of its own in some clusters.
+            # The name includes the namespace, so that clients in other namespaces can resolve it.
+            # It omits the cluster domain, which differs between clusters.
             - {name: RAFTMQ_CLIENT_ADVERTISE, value: "$(POD_NAME).$(POD_NAMESPACE).svc:8081"}
             {{- end }}
             - {name: RAFTMQ_GROUP, value: {{ $group }}}
@@ -173,17 +179,17 @@ spec:
             - {name: RAFTMQ_ADMIN_LISTEN, value: "[::]:8083"}
             - {name: RAFTMQ_HTTP_LISTEN, value: "[::]:8084"}
             - {name: RAFTMQ_DATA_DIR, value: /data}
-            # For the operator's commands in this pod.
+            # Defaults for the admin commands that run in this pod.
             - {name: RAFTMQ_ADMIN, value: {{ join "," $admins | quote }}}
             - {name: RAFTMQ_ENDPOINT, value: "{{ $release }}-namesrv:8081"}
             {{- with include "raftmq.security" $ | trim }}
             {{- nindent 12 . }}
             {{- end }}
-            # Settings. The log has three quarters of the volume.
+            # Broker settings. By default, the log may use three quarters of the volume.
             {{- $retention := mul (trimSuffix "Gi" $broker.storage.size) 805306368 | toString }}
             {{- range $key, $value := merge $broker.env (dict "RAFTMQ_RETENTION_BYTES" $retention "RAFTMQ_LOG_FORMAT" "json") }}
             {{- if regexMatch "^RAFTMQ_(NODE_ID|GROUP|MEMBERS|NAME_SERVERS|DATA_DIR|ADMIN|ENDPOINT|CLIENT_ADVERTISE|.*_LISTEN)$" $key }}
-            {{- fail (printf "env has %s, which the chart sets for each node: remove it" $key) }}
+            {{- fail (printf "env must not set %s, because the chart sets it for each node" $key) }}
             {{- end }}
             - {name: {{ $key }}, value: {{ $value | quote }}}
             {{- end }}
@@ -201,12 +207,13 @@ spec:
           lifecycle:
             preStop:
               exec:
-                # Hands leadership over, waits while another node is not ready or is stopping, and then for 35 s, in which
-                # clients move to the other nodes. If it waits in vain, the pod stops anyway, with the event FailedPreStopHook.
+                # Transfers leadership, waits until all other nodes are ready and none is stopping,
+                # then gives clients 35 s to move. On timeout, the pod stops anyway and Kubernetes
+                # records a FailedPreStopHook event.
                 command: [raftmq, cluster, drain-node, --admin, "127.0.0.1:8083", --wait, {{ $broker.drainSeconds }}s]
           startupProbe:
-            # Until the node is a member. It may be copying a full disk, or waiting for another pod: a restart only delays
-            # that, so it has 23 days.
+            # Succeeds once the node is a member. The node may be copying a whole disk or waiting
+            # for another pod. A restart would only delay that, so the limit is 23 days.
             httpGet: {path: /startupz, port: http}
             periodSeconds: 2
             timeoutSeconds: 5

@@ -1,5 +1,5 @@
 {{- if and .Values.security.tls .Values.security.issuer }}
-# One for all servers, which know each other by the name raftmq-node.
+# All servers share this certificate, and authenticate each other by the name raftmq-node.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:

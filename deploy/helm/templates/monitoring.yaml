@@ -11,7 +11,8 @@ spec:
     matchLabels: {app.kubernetes.io/name: {{ .Release.Name }}}
   podMetricsEndpoints:
     - port: http
-      # By this label, alerts and dashboards tell clusters apart. All that were given no name have the same.
+      # Alerts and dashboards distinguish clusters by this label, so the default cluster name is
+      # replaced with a unique one.
       metricRelabelings:
         - sourceLabels: [cluster]
           regex: DefaultCluster

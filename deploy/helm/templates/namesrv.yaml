@@ -1,9 +1,11 @@
 # Two independent name servers.
 #
-# Brokers register at every address in their name_servers list. With one Service over both they would have one
-# address, and only one name server would hear of each registration. So each has a Service of its own, for the
-# brokers, and a third Service over both is what clients are given. A StatefulSet has no state to keep here: it
-# restarts one name server after the other, and stops at the first that does not come back.
+# Brokers register with every address in their name_servers list. Behind a single Service, only one
+# name server would receive each registration. Each name server therefore has a dedicated Service
+# for brokers, and clients use a third Service that covers both.
+#
+# Name servers are stateless. They run as a StatefulSet because its rolling update restarts them one
+# at a time, and stops if one does not become ready.
 {{- $release := .Release.Name }}
 {{- $own_pods := dict "podSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" $release)) }}
 {{- $labels := printf "{app.kubernetes.io/name: %s, app.kubernetes.io/component: namesrv}" $release }}
@@ -19,7 +21,7 @@ spec:
     - {name: client, port: 8081, targetPort: client}
     - {name: classic, port: 9876, targetPort: classic}
 {{- $external := .Values.external }}
-{{- /* Nodes know the routes of their own group. */}}
+{{- /* Brokers serve the routes of their group, so one group behind one load balancer needs no external name server. */}}
 {{- if or (has $external.access (list "loadBalancers" "nodePorts")) (and (eq $external.access "oneLoadBalancer") (gt (len .Values.groups) 1)) }}
 {{- $ports := dict "client" 8081 "classic" 9876 }}
 {{- include "raftmq.external" (dict "root" $ "name" (printf "%s-namesrv" $release) "labels" $labels "selector" $labels "ports" $ports "digits" "300") }}
@@ -45,7 +47,7 @@ spec:
     matchLabels: {{ $labels }}
   policyTypes: [Ingress]
   ingress:
-    # Brokers register where clients ask.
+    # Brokers register on the same port on which clients query routes.
     - ports:
         - {port: client}
         - {port: classic}
@@ -66,7 +68,7 @@ metadata:
   name: {{ $name }}-{{ $letter }}
   labels: {{ $labels }}
 spec:
-  # Brokers must reach a name server that is not ready: it becomes ready by hearing from them.
+  # A name server becomes ready when brokers register, so they must be able to reach it before that.
   publishNotReadyAddresses: true
   selector: {statefulset.kubernetes.io/pod-name: {{ $name }}-{{ $number }}}
   ports:
@@ -83,7 +85,8 @@ spec:
   serviceName: {{ $name }}
   replicas: 2
   podManagementPolicy: Parallel
-  # All machines send clients to a restarted name server after some seconds. Only then may the other one restart.
+  # All machines need a few seconds to route clients to a restarted name server. The other name
+  # server must not restart before then.
   minReadySeconds: 5
   selector:
     matchLabels: {{ $labels }}
@@ -119,7 +122,8 @@ spec:
             failureThreshold: 60
           readinessProbe:
             httpGet: {path: /readyz, port: http}
-            # It starts without routes, and leaders register every 2 s: no client before that.
+            # A name server starts without routes, and leaders register every 2 s. The delay keeps
+            # clients away until then.
             initialDelaySeconds: 5
             periodSeconds: 5
             timeoutSeconds: 5
@@ -140,7 +144,7 @@ spec:
               - secret:
                   name: {{ $release }}-security
                   optional: {{ not (and .Values.security.tls (not $issued)) }}
-                  # Without the first user: a name server needs no secret key of an administrator.
+                  # Omits first-user, because a name server does not need the admin's secret key.
                   items: [{key: ca.crt, path: ca.crt}, {key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]
               {{- if $issued }}
               - secret: {name: {{ $release }}-certificate}

@@ -1,4 +1,5 @@
-# helm test: sends one message to each group, and receives it. A pod for each: --logs fails on one with several containers.
+# `helm test` sends one message to each group and receives it. Each group has a separate pod,
+# because `helm test --logs` fails on a pod with several containers.
 {{- range $group, $_ := .Values.groups }}
 {{- $node := printf "%s-1" (include "raftmq.name" (dict "release" $.Release.Name "group" $group)) }}
 ---
@@ -29,19 +30,20 @@ spec:
           name=helm-test-{{ $group }}
           read -r body < /proc/sys/kernel/random/uuid
           raftmq cluster status
-          # 5: it exists.
+          # Exit code 5 means that the resource already exists.
           raftmq topic create $name || [ $? = 5 ]
           raftmq group create $name || [ $? = 5 ]
           tries=0
           again() { tries=$((tries + 1)); [ $tries -lt 100 ]; }
-          # To this group. What follows asks the name servers, which know a new topic a moment later.
+          # Sends directly to this group. The receive uses the name servers, which learn of a new
+          # topic slightly later.
           until raftmq message send $name "$body" --endpoint {{ $node }}:8081; do again; done
-          # There may be messages of a test that was interrupted.
+          # The topic may still contain messages from an interrupted test.
           received=
           until case $received in *"$body"*) ;; *) false ;; esac; do
             received=$(raftmq message receive $name --group $name) || again
           done
-          echo "group {{ $group }} gave back what was sent"
+          echo "group {{ $group }} delivered the test message"
       volumeMounts:
         - {name: security, mountPath: /security, readOnly: true}
   volumes:

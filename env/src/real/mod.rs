@@ -1,4 +1,4 @@
-//! The real ones.
+//! The production environment, backed by the standard library, tokio and RocksDB.
 
 mod tables;
 
@@ -13,22 +13,23 @@ pub mod fs {
     use std::os::unix::fs::MetadataExt;
     use std::path::Path;
 
-    /// Bytes that are free on the disk of `path`, and its size.
+    /// Returns the available and the total size, in bytes, of the file system that contains `path`.
     pub fn space(path: &Path) -> io::Result<(u64, u64)> {
         let disk = rustix::fs::statvfs(path)?;
         Ok((disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize))
     }
 
-    /// Whether two paths lead to the same file.
+    /// Returns whether both paths refer to the same inode.
     pub fn is_same_file(one: &Path, other: &Path) -> io::Result<bool> {
         let (one, other) = (metadata(one)?, metadata(other)?);
         Ok((one.dev(), one.ino()) == (other.dev(), other.ino()))
     }
 
-    /// Makes a file that takes this many bytes of its disk, without writing them.
+    /// Creates a file and reserves `bytes` of disk space for it with `fallocate`, without writing
+    /// data.
     ///
     /// # Errors
-    /// The disk is full, or its file system cannot do that.
+    /// Returns an error if the disk is full or the file system does not support `fallocate`.
     pub fn allocate(path: &Path, bytes: u64) -> io::Result<()> {
         let file = File::create(path)?;
         Ok(rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, bytes)?)
@@ -51,12 +52,13 @@ pub mod time {
 
     use rustix::time::ClockId;
 
-    /// The wall clock.
+    /// Returns the current wall-clock time.
     pub fn wall() -> SystemTime {
         SystemTime::now()
     }
 
-    /// Time since the machine started. Unlike [`Instant`] it keeps counting while the machine is suspended.
+    /// Returns the time since the machine booted. Unlike [`Instant`], it includes time during which
+    /// the machine was suspended.
     pub fn since_boot() -> Duration {
         #[cfg(target_os = "linux")]
         let clock = ClockId::Boottime;
@@ -67,7 +69,7 @@ pub mod time {
         Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec.unsigned_abs() as u32)
     }
 
-    /// CPU time of this thread.
+    /// Returns the CPU time that the current thread has used.
     pub fn of_thread() -> Duration {
         let time = rustix::time::clock_gettime(ClockId::ThreadCPUTime);
         Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec.unsigned_abs() as u32)
@@ -82,7 +84,7 @@ pub mod task {
     use std::sync::mpsc;
     use std::time::Duration;
 
-    #[allow(deprecated, reason = "its new home is a crate that nothing else here needs")]
+    #[allow(deprecated, reason = "the replacement would add a crate dependency")]
     pub use openraft::impls::TokioRuntime as Runtime;
     use rocksdb::perf::PerfStatsLevel;
     use rocksdb::perf::set_perf_stats;
@@ -90,7 +92,7 @@ pub mod task {
     pub use tokio::spawn;
     pub use tokio::task::spawn_blocking;
 
-    /// Runs a future that reads files on a thread that may wait for the disk.
+    /// Runs a future that performs blocking file reads on tokio's blocking thread pool.
     pub fn spawn_reading<F>(future: F) -> tokio::task::JoinHandle<F::Output>
     where
         F: Future + Send + 'static,
@@ -100,12 +102,15 @@ pub mod task {
         spawn_blocking(move || runtime.block_on(future))
     }
 
-    /// The nice value of threads for transfers. On a busy processor each gets a third of the time of another thread: with
-    /// much less, uploads would fall behind the producers.
+    /// The nice value of transfer threads. On a busy CPU, each gets a third of the time of a normal
+    /// thread. With much less, uploads would fall behind the producers.
     const TRANSFER_NICE: i32 = 5;
 
-    /// The same for bulk transfers, on threads of lower priority. These also serve the connections that the future opens.
-    /// Nobody waits for them when the process exits, so the future must not use the tables.
+    /// Runs a bulk transfer, which may block on file reads, on low-priority threads. These threads
+    /// also drive the connections that the future opens.
+    ///
+    /// The process does not wait for them when it exits, so the future must not use the state
+    /// store.
     pub fn spawn_transfer<F>(future: F) -> tokio::task::JoinHandle<F::Output>
     where
         F: Future + Send + 'static,
@@ -127,7 +132,7 @@ pub mod task {
         });
         match &*THREADS {
             Ok(threads) => threads.spawn_blocking(move || threads.block_on(future)),
-            // The system had no thread or descriptor left.
+            // The transfer runtime could not be created, for lack of threads or file descriptors.
             Err(_) => spawn_reading(future),
         }
     }
@@ -140,39 +145,40 @@ pub mod task {
     /// Blocks this thread until `task` has finished.
     ///
     /// # Errors
-    /// The task panicked, or its runtime has ended.
+    /// Returns an error if the task panicked or its runtime has shut down.
     pub fn block_on<T>(task: tokio::task::JoinHandle<T>) -> Result<T, tokio::task::JoinError> {
         futures::executor::block_on(task)
     }
 
-    /// Frees something large on a thread of its own.
+    /// Drops a large value on a background thread.
     pub fn drop_elsewhere<T: Send + 'static>(large: T) {
-        // An error means that there are no threads left, and that it was freed here.
+        // If no thread can be spawned, the value is dropped on the current thread.
         let _ = std::thread::Builder::new().name("drop".to_owned()).spawn(move || drop(large));
     }
 
-    /// Longest wait for work that was under way when its threads were dropped.
+    /// The maximum time to wait for in-progress work when a [`Threads`] is dropped.
     const LAST_WORK_MAX: Duration = Duration::from_secs(10);
-    /// How long nobody may listen to connections and timers while a thread waits in a call.
+    /// The maximum time for which sockets and timers go unpolled while a worker thread is blocked.
     const UNHEARD_MAX: Duration = Duration::from_millis(100);
 
-    /// Threads of its own for tasks that must not queue behind others. Dropping it ends them, and returns
-    /// when they have ended: RocksDB crashes if a thread uses it while the process exits.
+    /// A dedicated runtime for tasks that must not queue behind other work. Dropping it stops its
+    /// threads and waits for them, because RocksDB crashes if a thread uses it while the process
+    /// exits.
     pub struct Threads {
         handle: Handle,
         runtime: Option<tokio::runtime::Runtime>,
     }
 
     impl Threads {
-        /// Starts `count` threads called `name`. Must be called within a tokio runtime.
+        /// Starts `count` worker threads named `name`. Must be called within a tokio runtime.
         ///
         /// # Errors
-        /// The system has none left.
+        /// Returns an error if the runtime cannot be created for lack of system resources.
         pub fn new(name: &str, count: usize) -> io::Result<Self> {
             let runtime = tokio::runtime::Builder::new_multi_thread()
                 .worker_threads(count)
                 .thread_name(name)
-                // RocksDB counts each comparison of two keys, and nobody reads that.
+                // By default, RocksDB counts every key comparison, and these counters are unused.
                 .on_thread_start(|| set_perf_stats(PerfStatsLevel::Disable))
                 .enable_all()
                 .build()?;
@@ -180,7 +186,7 @@ pub mod task {
             Ok(Self { handle: runtime.handle().clone(), runtime: Some(runtime) })
         }
 
-        /// Where to spawn tasks.
+        /// Returns the handle for spawning tasks on this runtime.
         pub fn handle(&self) -> &Handle {
             &self.handle
         }
@@ -189,56 +195,63 @@ pub mod task {
     impl Drop for Threads {
         fn drop(&mut self) {
             let Some(runtime) = self.runtime.take() else { return };
-            // On a thread of its own, since a task must not wait for a runtime to end.
+            // Shut down on a separate thread, because tokio does not allow a task to block on a
+            // runtime's shutdown.
             let ended = std::thread::spawn(move || runtime.shutdown_timeout(LAST_WORK_MAX)).join();
             if ended.is_err() {
-                tracing::warn!("the threads of a node did not end cleanly");
+                tracing::warn!("failed to shut down a dedicated runtime cleanly");
             }
         }
     }
 
-    /// Has one of `threads` listen to connections and timers while another waits in a call. tokio wakes nobody for
-    /// that when the thread that listened begins with a task: the others sleep until one comes from outside.
+    /// Periodically wakes an idle worker of `threads`, so that sockets and timers are polled while
+    /// another worker is blocked. When the worker that polled the I/O driver starts a task, tokio
+    /// does not wake a replacement, and the other workers sleep until a task is spawned from
+    /// outside.
     async fn keep_listening(threads: Handle) {
         loop {
             let listening = threads.spawn(async {});
             tokio::time::sleep(UNHEARD_MAX).await;
-            // Asked for only now, when it has long been done: that wakes nobody. An error means that they have ended.
+            // The task is awaited only after it has normally finished, so that its completion
+            // causes no extra wake-up. An error means that the runtime has shut down.
             if listening.await.is_err() {
                 return;
             }
         }
     }
 
-    /// Where to put work for a worker. Waits for room.
+    /// The sending half of a worker's queue. Sending blocks while the queue is full.
     pub type Sender<T> = mpsc::SyncSender<T>;
 
-    /// A worker has a thread, which begins with `work` for each batch of what waits.
+    /// A worker that processes batches of queued items on a dedicated thread.
     pub trait Worker: Send + 'static {
-        /// What it works on.
+        /// The type of the queued items.
         type Item: Send + 'static;
 
-        /// Longest time until [`Self::work`] is called although nothing waits.
+        /// Returns the idle time after which [`Self::work`] is called with an empty batch, or
+        /// `None` to wait indefinitely.
         fn idle_timeout(&self) -> Option<Duration>;
 
-        /// Does everything that waited, at least one item unless the time-out ended the wait. `false`: no more.
+        /// Processes a batch, which is empty only if the idle timeout elapsed. Returns `false` to
+        /// stop the worker.
         fn work(&mut self, batch: Vec<Self::Item>) -> bool;
     }
 
-    /// A queue of `length` for a worker that is started later, since it may be made of the sender.
+    /// Creates a queue for up to `length` items. The worker is started separately, because it may
+    /// need the sender.
     pub fn queue<T>(length: usize) -> (Sender<T>, Queue<T>) {
         let (sender, receiver) = mpsc::sync_channel(length);
         (sender, Queue { receiver, length })
     }
 
-    /// What waits for a worker.
+    /// The receiving half of a worker's queue.
     pub struct Queue<T> {
         receiver: mpsc::Receiver<T>,
         length: usize,
     }
 
     impl<T: Send + 'static> Queue<T> {
-        /// Runs `worker` on a thread called `name` until every sender is gone.
+        /// Runs `worker` on a thread named `name` until it stops or all senders are dropped.
         pub fn start(self, name: &str, mut worker: impl Worker<Item = T>) -> io::Result<()> {
             let run = move || {
                 while let Some(batch) = self.next_batch(worker.idle_timeout()) {
@@ -250,7 +263,8 @@ pub mod task {
             std::thread::Builder::new().name(name.to_owned()).spawn(run).map(drop)
         }
 
-        /// Everything that waits.
+        /// Waits for an item and drains the queue. Returns an empty batch on timeout, and `None`
+        /// once all senders are dropped.
         fn next_batch(&self, idle_timeout: Option<Duration>) -> Option<Vec<T>> {
             let first = match idle_timeout {
                 Some(idle_timeout) => match self.receiver.recv_timeout(idle_timeout) {
@@ -268,7 +282,7 @@ pub mod task {
     mod tests {
         use super::*;
 
-        /// An HTTP client serves each connection in a task that it spawns.
+        /// Spawned tasks matter because an HTTP client drives each connection in a separate task.
         #[tokio::test]
         async fn a_transfer_and_its_tasks_run_on_threads_of_their_own() {
             let name = || std::thread::current().name().map(str::to_owned);
@@ -284,7 +298,7 @@ pub mod task {
             let (end, until_end) = mpsc::channel::<()>();
             let call = threads.handle().spawn(async move {
                 tokio::time::sleep(Duration::from_millis(20)).await;
-                // Otherwise the timer would never end.
+                // The timeout keeps the test from hanging if the other timer never fires.
                 until_end.recv_timeout(Duration::from_secs(20))
             });
             let timer = threads.handle().spawn(async {
@@ -297,13 +311,13 @@ pub mod task {
     }
 }
 
-/// Connections.
+/// Network connections between nodes.
 pub mod net {
     use std::io;
 
-    /// A channel that connects when it is first used.
+    /// Returns a gRPC channel that connects on first use.
     pub use raftmq_listener::channel as connect_lazy;
-    /// The same for what clients send.
+    /// Returns a lazily connected, CRC-protected gRPC channel for forwarding client requests.
     pub use raftmq_listener::checked_channel as connect_checked;
     pub use raftmq_listener::first_certificate_to_end;
     pub use std::net::TcpListener as Listener;
@@ -313,7 +327,8 @@ pub mod net {
 
     use raftmq_listener::Limits;
 
-    /// The connections of other nodes that arrive at `listener`, without end; at most `connections_max` at once.
+    /// Returns the endless stream of peer connections that `listener` accepts, with at most
+    /// `connections_max` open at a time.
     pub fn incoming(
         listener: Listener,
         connections_max: usize,
@@ -323,33 +338,36 @@ pub mod net {
         Ok(listener.into_incoming())
     }
 
-    /// Keeps the connection that `request` arrived on, even when the port is full.
+    /// Protects the connection on which `request` arrived from eviction when the port is full.
     pub fn keep_connection<T>(request: &tonic::Request<T>) {
         raftmq_listener::Caller::keep(request);
     }
 
-    /// A service that is told which node it belongs to, where several share a process: nobody here.
+    /// Returns `service` unchanged. In the simulation, where nodes share a process, this binds the
+    /// service to the current node.
     pub fn of_this_node<S>(service: S) -> S {
         service
     }
 
-    /// The same for a stream that a connection reads.
+    /// Returns `stream` unchanged. In the simulation, this binds a stream that a connection polls
+    /// to the current node.
     pub fn stream_of_this_node<S>(stream: S) -> S {
         stream
     }
 }
 
-/// One value for each node: one for the process.
+/// A value that exists once per node. In production, a process runs one node, so this is a plain
+/// wrapper.
 #[derive(Debug, Default)]
 pub struct PerNode<T>(T);
 
 impl<T> PerNode<T> {
-    /// Begins with `value`.
+    /// Creates the wrapper with the initial `value`.
     pub const fn new(value: T) -> Self {
         Self(value)
     }
 
-    /// The value of this node.
+    /// Calls `use_it` with the current node's value.
     pub fn with<R>(&self, use_it: impl FnOnce(&T) -> R) -> R {
         use_it(&self.0)
     }

@@ -1,4 +1,4 @@
-//! The tables in RocksDB.
+//! The RocksDB key-value store that backs the state store.
 
 use std::io;
 use std::ops::Range;
@@ -21,32 +21,39 @@ use rustix::process::getrlimit;
 
 use crate::DamagedTables;
 
-/// RocksDB writes changes to a new file when they take this much memory. Bounds what is applied again after a crash.
+/// The size at which RocksDB flushes a memtable. It bounds how much of the log is replayed after a
+/// crash.
 const WRITE_BUFFER_BYTES: usize = 8 << 20;
-/// Most write buffers in memory while the disk is slow. When all are full, changes wait.
+/// The maximum number of memtables, which accumulate while the disk is slow. Writes stall when all
+/// are full.
 const WRITE_BUFFERS_MAX: i32 = 6;
 const BLOCK_CACHE_BYTES: usize = 8 << 20;
-/// Size of the first sorted level, and of its files. New files have keys of all tables, so each merge writes this whole
-/// level again: it must not be much larger than what is new. RocksDB's own size is 256 MiB.
+/// The target size of the base level, whose files are `FILE_BYTES` large. Level-0 files span the
+/// whole key space, so every compaction rewrites the entire base level, which must therefore not be
+/// much larger than the new data. RocksDB's default is 256 MiB.
 const FIRST_LEVEL_BYTES: u64 = 32 << 20;
 const FILE_BYTES: u64 = 8 << 20;
-/// RocksDB merges new files into the first level when there are this many, or earlier when they reach the size of that
-/// level. Under everyday load each has a MiB or less, and by default RocksDB would write the level again for every four.
+/// The number of level-0 files that triggers a compaction, unless they reach the size of the base
+/// level first. Under typical load each file has at most 1 MiB, and RocksDB's default of four would
+/// rewrite the base level too often.
 const NEW_FILES: i32 = 12;
-/// RocksDB notes every new file in its manifest, which each start reads and each snapshot copies. Its own limit is 1 GiB.
+/// The maximum size of the manifest, which grows with every new file, is read on every start and is
+/// copied into every snapshot. RocksDB's default is 1 GiB.
 const MANIFEST_BYTES_MAX: usize = 4 << 20;
-/// Files that stay open, unless the process may have few.
+/// The maximum number of open files. A low descriptor limit reduces it.
 const OPEN_FILES_MAX: u64 = 256;
-/// Part of what RocksDB says when the disk is full. It has no kind of its own for that.
+/// The part of RocksDB's error message that indicates a full disk, for which there is no error
+/// kind.
 const NO_SPACE: &str = "No space left on device";
-/// Lies beside files that could not be read. They do not open again: what they hold is derived.
+/// The name of the marker file that is written after corruption is detected. A marked store is
+/// never reopened, because its contents can be rebuilt from the log.
 const DAMAGED: &str = "DAMAGED";
 
-/// Changes that are made at once, each as if after those before it.
+/// A batch of changes that are applied atomically, with the same result as applying them in order.
 #[derive(Default)]
 pub struct Writes {
     bytes: Vec<u8>,
-    /// Where in `bytes` each has its key, and its value or the end of its range.
+    /// Each change with the ranges in `bytes` of its key, and of its value or range end.
     changes: Vec<(Change, Range<usize>, Range<usize>)>,
 }
 
@@ -81,8 +88,9 @@ impl Writes {
         self.changes.push((change, key, value));
     }
 
-    /// The changes sorted by key, since RocksDB inserts a key that follows the previous one without a search. Changes of
-    /// one key keep their order, and none passes the deletion of a range.
+    /// Returns the changes sorted by key, because RocksDB inserts a key that follows the previous
+    /// one without a search. Changes to the same key keep their order, and no change moves across a
+    /// range deletion.
     fn sorted(&self) -> WriteBatch {
         let at = |range: &Range<usize>| &self.bytes[range.clone()];
         let mut batch = WriteBatch::default();
@@ -101,7 +109,7 @@ impl Writes {
     }
 }
 
-/// Ordered keys and values, written without a write-ahead log.
+/// An ordered key-value store without a write-ahead log.
 pub struct Tables {
     directory: PathBuf,
     db: DB,
@@ -109,27 +117,29 @@ pub struct Tables {
 }
 
 impl Tables {
-    /// Opens or creates the tables in `directory`.
+    /// Opens the store in `directory`, creating it if necessary.
     pub fn open(directory: &Path) -> io::Result<Self> {
         if directory.join(DAMAGED).exists() {
-            return Err(io::Error::other("the tables were damaged when they were last read"));
+            return Err(io::Error::other("an earlier run marked the state store as corrupt"));
         }
         let mut options = options(open_files_max());
         options.create_if_missing(true);
         options.set_write_buffer_size(WRITE_BUFFER_BYTES);
         options.set_max_write_buffer_number(WRITE_BUFFERS_MAX);
         options.set_max_background_jobs(2);
-        // Entries are small, and bodies are not here: processor time is worth more than the bytes.
+        // Entries are small and contain no message bodies, so compression is not worth the CPU
+        // time.
         options.set_compression_type(DBCompressionType::None);
         options.set_max_bytes_for_level_base(FIRST_LEVEL_BYTES);
         options.set_target_file_size_base(FILE_BYTES);
         options.set_level_zero_file_num_compaction_trigger(NEW_FILES);
-        // Files of later levels are larger, so that few have to be open.
+        // Files in deeper levels are larger, so that fewer files have to be open.
         options.set_target_file_size_multiplier(2);
-        // Each send looks up its message id and nearly always misses. A Bloom filter says so without a search.
+        // Every send looks up its message ID and almost always misses. A Bloom filter detects the
+        // miss without a search.
         options.set_memtable_prefix_bloom_ratio(0.02);
         options.set_memtable_whole_key_filtering(true);
-        // There is one writer.
+        // There is only one writer.
         options.set_allow_concurrent_memtable_write(false);
         options.set_keep_log_file_num(2);
         options.set_max_log_file_size(1 << 20);
@@ -146,7 +156,7 @@ impl Tables {
         Ok(Self { directory: directory.to_owned(), db, write_options })
     }
 
-    /// Reads everything in `directory`, and writes nothing there.
+    /// Verifies the store in `directory` by reading every entry, without modifying it.
     pub fn check(directory: &Path) -> io::Result<()> {
         let options = options(open_files_max());
         let db = DB::open_for_read_only(&options, directory, false).map_err(io_error)?;
@@ -156,14 +166,14 @@ impl Tables {
         damage.map_or(Ok(()), |damage| Err(io::Error::other(damage)))
     }
 
-    /// The value of `key`.
+    /// Returns the value of `key`.
     pub fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
         self.readable(self.db.get(key))
     }
 
-    /// Shows `visit` each key and value from `from` (included) to `to` (excluded), until it returns `false`.
+    /// Calls `visit` for each key and value in `from..to`, in order, until it returns `false`.
     pub fn scan(&self, from: &[u8], to: &[u8], mut visit: impl FnMut(&[u8], &[u8]) -> bool) {
-        // The raw iterator copies nothing.
+        // The raw iterator avoids copying keys and values.
         let mut items = self.db.raw_iterator_opt(between(from, to));
         items.seek_to_first();
         while items.item().is_some_and(|(key, value)| visit(key, value)) {
@@ -172,43 +182,46 @@ impl Tables {
         self.readable(items.status());
     }
 
-    /// The last key and value from `from` (included) to `to` (excluded).
+    /// Returns the last key and value in `from..to`.
     pub fn last(&self, from: &[u8], to: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
         let item = self.db.iterator_opt(IteratorMode::End, between(from, to)).next()?;
         let (key, value) = self.readable(item);
         Some((key.into(), value.into()))
     }
 
-    /// State that cannot be read must not be guessed.
+    /// Unwraps a read result. A read error is fatal, because the node must not continue with
+    /// unknown state.
     fn readable<T>(&self, result: Result<T, rocksdb::Error>) -> T {
         result.unwrap_or_else(|error| self.give_up(error.as_ref()))
     }
 
-    /// Ends the process, whose next start makes the tables again.
+    /// Marks the store as corrupt and terminates the process, so that the next start rebuilds the
+    /// store.
     ///
     /// # Panics
-    /// Always, with [`DamagedTables`].
+    /// Always panics, with [`DamagedTables`] as the payload if the marker file exists.
     fn give_up(&self, why: &str) -> ! {
         let mark = self.directory.join(DAMAGED);
-        // Without the file the next start would read the damage again, and so on.
+        // Without the marker, every restart would hit the same corruption again.
         if std::fs::write(&mark, why).is_err() && !mark.exists() {
-            panic!("could not read the state tables, nor note that: {why}");
+            panic!("failed to read the state store, and failed to mark it as corrupt: {why}");
         }
         panic_any(DamagedTables(why.to_owned()))
     }
 
-    /// Whether somebody has deleted a file that is in use.
+    /// Returns whether one of RocksDB's live files has been deleted externally.
     fn lacks_file(&self) -> bool {
         let is_gone = |name: &str| {
             let path = self.directory.join(name.trim_start_matches('/'));
             matches!(path.try_exists(), Ok(false))
         };
-        // Without the directory, nothing can be made again here.
+        // If the whole directory is missing, the store cannot be rebuilt in it.
         self.directory.exists()
             && self.db.live_files().is_ok_and(|files| files.iter().any(|file| is_gone(&file.name)))
     }
 
-    /// RocksDB reads files again when it merges them, and refuses all changes when one is damaged or gone.
+    /// Converts a write result, and treats corruption as fatal. RocksDB rereads files during
+    /// compaction, and rejects all writes once a file is corrupt or missing.
     fn written(&self, result: Result<(), rocksdb::Error>) -> io::Result<()> {
         result.map_err(|error| {
             if error.kind() == rocksdb::ErrorKind::Corruption || self.lacks_file() {
@@ -218,26 +231,28 @@ impl Tables {
         })
     }
 
-    /// Makes all changes at once. They are durable after the next flush.
+    /// Applies all changes atomically. They become durable with the next flush.
     ///
     /// # Errors
-    /// RocksDB's, as text; so below. After a flush has failed on a full disk, RocksDB refuses every write, even an empty
-    /// one. It checks every five seconds whether there is room again, and then resumes automatically.
+    /// Returns RocksDB's error, with the kind `StorageFull` if the disk is full. After a flush has
+    /// failed on a full disk, RocksDB rejects every write, even an empty one. It checks for free
+    /// space every five seconds and then resumes automatically.
     pub fn write(&self, writes: &Writes) -> io::Result<()> {
         self.written(self.db.write_opt(writes.sorted(), &self.write_options))
     }
 
-    /// Puts a copy of the tables into the new directory `to`, made of links where it can be, and returns the values that
-    /// `keys` have there: others may write meanwhile.
+    /// Creates a checkpoint in the new directory `to`, using hard links where possible. Returns the
+    /// values of `keys` in the checkpoint, which may differ from the live values because of
+    /// concurrent writes.
     pub fn checkpoint(&self, to: &Path, keys: &[&[u8]]) -> io::Result<Vec<Option<Vec<u8>>>> {
         let checkpoint = Checkpoint::new(&self.db).map_err(io::Error::other)?;
         self.written(checkpoint.create_checkpoint(to))?;
-        // This changes nothing there.
+        // Opening the checkpoint read-only does not modify it.
         let copy = DB::open_for_read_only(&options(20), to, false).map_err(io_error)?;
         keys.iter().map(|key| copy.get(key).map_err(io::Error::other)).collect()
     }
 
-    /// Bytes of memory that the tables take, about.
+    /// Returns the approximate memory usage of the store in bytes.
     pub fn memory_bytes(&self) -> u64 {
         let parts = [
             "rocksdb.cur-size-all-mem-tables",
@@ -247,20 +262,21 @@ impl Tables {
         parts.iter().filter_map(|part| self.db.property_int_value(*part).ok()?).sum()
     }
 
-    /// Begins a flush and does not wait for it.
+    /// Starts a flush without waiting for it.
     pub fn flush_soon(&self) -> io::Result<()> {
         let mut options = FlushOptions::default();
         options.set_wait(false);
         match self.db.flush_opt(&options) {
-            // RocksDB cannot keep up, and already flushes automatically as fast as it can.
+            // RocksDB is behind and is already flushing as fast as it can.
             Err(error) if error.kind() == rocksdb::ErrorKind::TryAgain => Ok(()),
-            // It flushes when there is room.
+            // RocksDB flushes automatically once disk space is available.
             Err(error) if error.as_ref().contains(NO_SPACE) => Ok(()),
             begun => self.written(begun),
         }
     }
 
-    /// Waits until everything written so far is in files, as the last thing that a process does with them.
+    /// Flushes all writes to disk and waits for completion. This is the last operation on the store
+    /// before the process exits.
     pub fn flush(&self) -> io::Result<()> {
         self.db.flush().map_err(io_error)
     }
@@ -268,10 +284,10 @@ impl Tables {
 
 fn options(open_files_max: i32) -> Options {
     let mut options = Options::default();
-    // Without a limit, all files are opened.
+    // Without a limit, RocksDB keeps all files open.
     options.set_max_open_files(open_files_max);
-    // Nothing in RocksDB's own log while it runs: Debian's build ends the process when that cannot be written twice, as on
-    // a full disk.
+    // Disable RocksDB's info log after startup. Debian's build aborts the process when two writes
+    // to that log fail, as they do on a full disk.
     options.set_log_level(LogLevel::Header);
     options
 }
@@ -288,7 +304,8 @@ fn open_files_max() -> i32 {
     (descriptors / 8).min(OPEN_FILES_MAX) as i32
 }
 
-/// Without bounds, a look into an emptied range runs on through what was deleted beside it.
+/// Returns read options bounded to `from..to`. Without bounds, a seek in an emptied range would
+/// continue through adjacent tombstones.
 fn between(from: &[u8], to: &[u8]) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_iterate_lower_bound(from);

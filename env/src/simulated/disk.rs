@@ -1,17 +1,16 @@
-//! A disk that loses what was not flushed.
+//! A simulated disk that loses unflushed data on power loss.
 //!
-//! Each file has the bytes that readers see and the bytes on the platter; `fdatasync` makes them
-//! equal. A journal holds directory changes until a directory is flushed; the journal is kept
-//! in order, as ext4 and XFS do. At a crash chance decides how much of the journal and which sectors
-//! of the unflushed bytes got there, torn writes included. What a file gained is kept from its front
-//! (those file systems move the size on as data arrives), unless the disk was told otherwise.
+//! Each file has the contents that readers see and the contents that are durable; `fdatasync` makes
+//! them equal. Directory changes stay in an ordered journal until the directory is flushed, as in
+//! ext4 and XFS.
 //!
-//! Each change is counted, and a crash can be asked for at the n-th: between any two system calls.
+//! On power loss, a random prefix of the journal and a random subset of the dirty sectors survive,
+//! which includes torn writes. Of appended data, only a prefix survives, because those file systems
+//! extend a file's size as its data reaches the disk.
 //!
-//! Flushes, changes of names and reads take time, if the disk was told so, and the caller waits for them
-//! as a thread does. A disk may have a size.
-//!
-//! Not here: what the files mean.
+//! Every modifying operation is counted, so that a crash can be injected between any two system
+//! calls. Flushes, directory operations and reads can be given a latency, which blocks the calling
+//! simulated thread. The disk can also be given a capacity.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -30,12 +29,12 @@ use super::draw;
 use super::thread;
 use super::trace;
 
-/// What a failed flush says.
+/// The error message of an injected flush failure.
 pub const FAILED_FLUSH: &str = "simulated failure of a flush";
-/// What a disk writes whole or not at all.
+/// The unit that the disk writes atomically.
 const SECTOR_BYTES: usize = 512;
 
-/// A disk. It outlives the processes that use it.
+/// A simulated disk, which outlives the processes that use it.
 #[derive(Clone, Default)]
 pub struct Disk(Arc<Mutex<State>>);
 
@@ -45,29 +44,31 @@ struct State {
     journal: Vec<Vec<Change>>,
     faults: Faults,
     changes: u64,
-    /// At least this many bytes are free, if the disk has a size.
+    /// A lower bound on the free space, if the disk has a capacity.
     free_bytes: u64,
 }
 
-/// What goes wrong next.
+/// The faults and latencies that are injected into a disk.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
-    /// The process dies instead of making this change, counted from the next one, which is 1.
+    /// Kills the process instead of executing the n-th modifying operation from now; 1 is the next
+    /// operation.
     pub crash_at_change: Option<u64>,
-    /// This flush fails, counted from the next one.
+    /// Fails the n-th file flush from now; 1 is the next flush.
     pub fail_flush: Option<u64>,
-    /// Time of a flush in microseconds: shortest, longest.
+    /// The minimum and maximum latency of a flush, in microseconds.
     pub flush_us: (u64, u64),
-    /// Time to make, rename, link or remove a name, in microseconds: shortest, longest. Stands for the
-    /// size of real data, which the simulation does not have.
+    /// The minimum and maximum latency of creating, renaming, linking or removing a file, in
+    /// microseconds. It models the cost of realistic data sizes, which the simulation lacks.
     pub name_us: (u64, u64),
-    /// Time to read a KiB in microseconds.
+    /// The latency of reading one KiB, in microseconds.
     pub read_us: u64,
-    /// Time to make a checkpoint of the tables in microseconds: RocksDB writes what it has in memory, and links files.
+    /// The latency of a state store checkpoint, in microseconds. It models RocksDB flushing its
+    /// memtables and linking its files.
     pub checkpoint_us: u64,
-    /// Beyond this size writes fail. `None`: there is always room.
+    /// The capacity beyond which writes fail, or `None` for an unlimited disk.
     pub size_bytes: Option<u64>,
-    /// No flush ends.
+    /// Whether flushes block indefinitely.
     pub hangs: bool,
 }
 
@@ -85,7 +86,7 @@ pub(super) enum Node {
     Directory(Directory),
 }
 
-/// A file.
+/// The contents of a file.
 #[derive(Default)]
 pub(super) struct Content {
     pub(super) data: Vec<u8>,
@@ -94,7 +95,7 @@ pub(super) struct Content {
     pub(super) modified: Option<SystemTime>,
 }
 
-/// One name that changes.
+/// A change to one directory entry.
 struct Change {
     directory: Directory,
     name: String,
@@ -105,7 +106,8 @@ fn not_found() -> io::Error {
     io::ErrorKind::NotFound.into()
 }
 
-/// A file replaces a file, and a directory an empty directory.
+/// Checks that a rename may replace `replaced`: a file can replace a file, and a directory can
+/// replace an empty directory.
 fn check_replaces(node: &Node, replaced: &Node) -> io::Result<()> {
     match (node, replaced) {
         (Node::File(_), Node::File(_)) => Ok(()),
@@ -123,25 +125,25 @@ fn gone() -> io::Error {
 }
 
 impl Disk {
-    /// Changes what goes wrong next.
+    /// Modifies the injected faults.
     pub fn set_faults(&self, change: impl FnOnce(&mut Faults)) {
         let mut state = self.0.lock();
         change(&mut state.faults);
         state.free_bytes = 0;
     }
 
-    /// What it is about to do wrong.
+    /// Returns the injected faults.
     pub fn faults(&self) -> Faults {
         self.0.lock().faults
     }
 
-    /// Changes made so far.
+    /// Returns the number of modifying operations so far.
     pub fn changes(&self) -> u64 {
         self.0.lock().changes
     }
 
-    /// The power goes: what was not flushed is lost or kept, as chance has it. Without `power_lost`
-    /// only the process ended, and the system keeps everything.
+    /// Simulates a crash. With `power_lost`, a random part of the unflushed data is lost. Otherwise
+    /// only the process died, and the page cache keeps all data.
     pub fn crash(&self, power_lost: bool) {
         let mut state = self.0.lock();
         state.faults.crash_at_change = None;
@@ -161,26 +163,27 @@ impl Disk {
         let mut counts = (0, 0);
         settle(&state.root, &mut counts);
         trace::note(format_args!(
-            "power cut: {lost} names, {} files with unflushed bytes, {} of them kept in part",
+            "power loss: {lost} directory changes lost, {} dirty files, {} of them partly kept",
             counts.0, counts.1
         ));
     }
 
-    /// Everything is lost.
+    /// Erases all contents of the disk.
     pub fn wipe(&self) {
         let mut state = self.0.lock();
         let (faults, changes) = (state.faults, state.changes);
         *state = State { faults, changes, ..State::default() };
     }
 
-    /// Names that would be in `directory`, which lies in the root, after a power cut now.
+    /// Returns the entries of the top-level `directory` that would survive a power loss now.
     pub fn durable_names(&self, directory: &str) -> Vec<String> {
         let directory = self.durable_directory(directory);
         directory.map_or_else(Vec::new, |found| found.lock().durable.keys().cloned().collect())
     }
 
-    /// Gives `read` what would be left of a file there after a power cut now, without what was cut off and may be
-    /// back then.
+    /// Calls `read` with the contents of the file `name` in the top-level `directory` that would
+    /// survive a power loss now. Excludes truncated bytes, although a power loss could restore
+    /// them.
     pub fn read_durable<R>(
         &self,
         directory: &str,
@@ -200,22 +203,22 @@ impl Disk {
         }
     }
 
-    /// All files as a process sees them, sorted by path.
+    /// Returns all files that a process can see, sorted by path.
     pub fn files(&self) -> Vec<PathBuf> {
         let mut files = Vec::new();
         each_file(&self.0.lock().root, Path::new(""), &mut |path, _| files.push(path.to_owned()));
         files
     }
 
-    /// Bytes of all files.
+    /// Returns the total size of all files in bytes.
     pub fn used_bytes(&self) -> u64 {
         used_bytes(&self.0.lock().root)
     }
 
-    /// Takes a file or directory away. No process may be running.
+    /// Removes a file or directory to simulate its loss. No process may be running on the disk.
     ///
     /// # Errors
-    /// The path does not exist.
+    /// Returns `NotFound` if the path does not exist.
     pub fn lose(&self, path: &Path) -> io::Result<()> {
         let (directory, name) = self.parent(path)?;
         let mut directory = directory.lock();
@@ -225,10 +228,10 @@ impl Disk {
         Ok(())
     }
 
-    /// Flips a bit of a file. No process may be running.
+    /// Flips one bit of the byte at `offset` in a file. No process may be running on the disk.
     ///
     /// # Errors
-    /// There is no such byte.
+    /// Returns `NotFound` if the file does not exist or `offset` is out of range.
     pub fn flip(&self, path: &Path, offset: usize) -> io::Result<()> {
         let Node::File(file) = self.find(path)? else { return Err(not_found()) };
         let mut file = file.lock();
@@ -236,7 +239,7 @@ impl Disk {
         for bytes in [&mut file.data, &mut file.synced] {
             *bytes.get_mut(offset).ok_or_else(not_found)? ^= 0x10;
         }
-        trace::note(format_args!("byte {offset} of {} is damaged on a disk", path.display()));
+        trace::note(format_args!("byte {offset} of {} is corrupted on a disk", path.display()));
         Ok(())
     }
 
@@ -262,13 +265,13 @@ impl Disk {
         thread::pass(Duration::from_micros(checkpoint_us));
     }
 
-    /// Waits until `count` bytes are read.
+    /// Waits for the simulated latency of reading `count` bytes.
     pub(super) fn wait_for_read(&self, count: usize) {
         let read_us = self.0.lock().faults.read_us;
         thread::pass(Duration::from_micros(read_us * count as u64 / 1024));
     }
 
-    /// Refuses `count` more bytes when there is no room for them.
+    /// Reserves `count` more bytes, or fails with `StorageFull`.
     fn allocate(&self, count: usize) -> io::Result<()> {
         let mut state = self.0.lock();
         let Some(size_bytes) = state.faults.size_bytes else { return Ok(()) };
@@ -283,7 +286,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Counts a change of `process`, which may be its last.
+    /// Counts a modifying operation, and kills `process` if the injected crash is due.
     fn change(&self, process: &Process) -> io::Result<()> {
         if process.is_dead() {
             return Err(gone());
@@ -294,7 +297,7 @@ impl Disk {
             count_down(&mut state.faults.crash_at_change)
         };
         if dies {
-            process.kill("crash at a change of its disk");
+            process.kill("injected crash at a disk operation");
             return Err(gone());
         }
         Ok(())
@@ -334,7 +337,7 @@ impl Disk {
     pub(super) fn put(&self, process: &Process, path: &Path, node: Node) -> io::Result<()> {
         self.wait_for_name();
         self.change(process)?;
-        trace::note(format_args!("{process:?} makes {}", path.display()));
+        trace::note(format_args!("{process:?} creates {}", path.display()));
         let (directory, name) = self.parent(path)?;
         self.set(vec![Change { directory, name, to: Some(node) }]);
         Ok(())
@@ -409,7 +412,7 @@ impl Disk {
         Ok(())
     }
 
-    /// `fdatasync` or `fsync` of a file or directory.
+    /// Simulates `fdatasync` or `fsync` on a file or directory.
     pub(super) fn flush(&self, process: &Process, node: &Node) -> io::Result<()> {
         self.wait_for_flush();
         self.change(process)?;
@@ -418,7 +421,7 @@ impl Disk {
                 let fails = count_down(&mut self.0.lock().faults.fail_flush);
                 let mut file = file.lock();
                 if fails {
-                    // As the kernel does: the pages count as clean from here on.
+                    // Like the kernel, mark the pages as clean although they were not written.
                     file.dirty.clear();
                     trace::note(format_args!("{process:?} has a failed flush"));
                     return Err(io::Error::other(FAILED_FLUSH));
@@ -461,7 +464,8 @@ impl Content {
         }
     }
 
-    /// What is left after a power cut.
+    /// Replaces the contents with a random outcome of a power loss. `counts` accumulates the number
+    /// of dirty files, and the number that kept some unflushed data.
     fn settle(&mut self, counts: &mut (u64, u64)) {
         if self.synced == self.data {
             self.dirty.clear();
@@ -554,7 +558,7 @@ fn count_down(fault: &mut Option<u64>) -> bool {
 fn used_bytes(root: &Directory) -> u64 {
     let mut sizes = BTreeMap::new();
     each_file(root, Path::new(""), &mut |_, file| {
-        // A file may have several names.
+        // A file with several hard links is counted once.
         sizes.insert(Arc::as_ptr(file), file.lock().data.len() as u64);
     });
     sizes.values().sum()

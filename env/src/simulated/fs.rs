@@ -1,4 +1,4 @@
-//! The part of `std::fs` that the product uses, on simulated disks.
+//! The subset of `std::fs` that RaftMQ uses, implemented on simulated disks.
 
 use std::ffi::OsString;
 use std::io;
@@ -65,7 +65,8 @@ impl Metadata {
     }
 }
 
-/// Free bytes and size: simulated disks are never full.
+/// Returns the available and total bytes, which are always reported as unlimited, even if the disk
+/// has a capacity.
 pub fn space(_: &Path) -> io::Result<(u64, u64)> {
     Ok((u64::MAX >> 1, u64::MAX >> 1))
 }
@@ -79,14 +80,14 @@ pub fn is_same_file(one: &Path, other: &Path) -> io::Result<bool> {
     })
 }
 
-/// Does nothing, since simulated disks are never full.
+/// Does nothing, because the simulation does not model preallocation.
 pub fn allocate(_: &Path, _: u64) -> io::Result<()> {
     Ok(())
 }
 
 fn locate(path: &Path) -> io::Result<(Process, &Path)> {
     let (process, rest) = Process::of_path(path)
-        .ok_or_else(|| io::Error::other(format!("{} is on no simulated disk", path.display())))?;
+        .ok_or_else(|| io::Error::other(format!("{} is not on a simulated disk", path.display())))?;
     if process.is_dead() {
         return Err(io::Error::other("the simulated process is dead"));
     }
@@ -121,7 +122,7 @@ impl File {
         self.process.disk().set_len(&self.process, a_file(&self.node)?, length)
     }
 
-    /// Two processes never share a simulated directory.
+    /// Always succeeds, because two processes never share a simulated directory.
     pub fn try_lock(&self) -> io::Result<()> {
         Ok(())
     }
@@ -136,7 +137,7 @@ impl File {
     }
 }
 
-/// As in `std::os::unix::fs`.
+/// The simulated counterpart of `std::os::unix::fs::FileExt`.
 pub trait FileExt {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
@@ -195,7 +196,7 @@ impl Read for File {
     }
 }
 
-/// How to open a file.
+/// The simulated counterpart of `std::fs::OpenOptions`.
 #[derive(Default)]
 pub struct OpenOptions {
     create: bool,
@@ -306,7 +307,7 @@ pub fn remove_file(path: impl AsRef<Path>) -> io::Result<()> {
     process.disk().remove(&process, path)
 }
 
-/// One name at a time, as the real one does it.
+/// Removes a directory tree one entry at a time, like `std::fs::remove_dir_all`.
 pub fn remove_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
     let (process, path) = locate(path.as_ref())?;
     remove_tree(&process, path)

@@ -1,17 +1,20 @@
-//! A whole group in one thread: its nodes, their disks and links, in virtual time.
+//! A deterministic simulation of a broker group's nodes, disks and network, on one thread and in
+//! virtual time.
 //!
-//! Everything runs on one tokio runtime whose clock is paused: when no task can make progress, time jumps to
-//! the next timer. So nothing here waits, and one seed gives one run. What chance decides is drawn
-//! from one generator ([`draw`]); every event is noted in one trace whose hash tells two runs apart.
+//! Everything runs on one tokio runtime with a paused clock: when no task can make progress, time
+//! jumps to the next timer. No real time is spent waiting, and a seed determines the whole run. All
+//! randomness comes from one generator ([`draw`]), and every event is recorded in one trace, whose
+//! hash identifies the run.
 //!
-//! A node is a [`Process`]: its tasks are polled only while it lives. A killed one is never polled
-//! again, so nothing of it tidies up, as with `kill -9`; files and links know it is dead.
+//! Each node is a [`Process`], whose tasks are polled only while it is alive. A killed process is
+//! never polled again and performs no cleanup, as with `kill -9`. Its file and network operations
+//! no longer have any effect.
 //!
-//! Not here: which faults happen and what must hold (the crate `raftmq-simulation`).
+//! The `raftmq-simulation` crate injects the faults and checks the invariants.
 
 pub mod disk;
 mod draw;
-#[allow(dead_code, reason = "like `std::fs`, it offers more than is used at a time")]
+#[allow(dead_code, reason = "mirrors `std::fs`, including items that are currently unused")]
 pub mod fs;
 pub mod net;
 mod per_node;

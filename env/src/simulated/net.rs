@@ -1,8 +1,9 @@
-//! Connections between simulated processes: byte streams that come late, stall and break.
+//! The simulated network: byte streams between processes that can be delayed, stalled and reset.
 //!
-//! What runs over them is the product's own gRPC. Like TCP, a stream neither loses nor reorders
-//! bytes: a lost packet is a delay, a cut link is silence until it is mended or somebody gives up, a
-//! dead process is a reset, and a host without power is silence too.
+//! RaftMQ's real gRPC stack runs on these streams. Like TCP, a stream never loses or reorders
+//! bytes. Packet loss appears as a delay, and the death of a process as a reset. A cut link stalls
+//! the stream until the link is restored or the caller times out, and a host without power does not
+//! respond at all.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -43,9 +44,10 @@ use super::process::InProcess;
 use super::task::Handle;
 use super::trace;
 
-/// Bytes on their way in one direction of a connection; then the sender waits.
+/// The maximum number of bytes in flight in one direction of a connection. The sender blocks beyond
+/// it.
 const WINDOW_BYTES: usize = 1 << 20;
-/// How often a connection that is being made looks whether its link was mended.
+/// The interval at which a pending connection attempt is retried.
 const SYN_INTERVAL: Duration = Duration::from_millis(100);
 
 static NETWORK: Mutex<Network> = Mutex::new(Network {
@@ -56,12 +58,12 @@ static NETWORK: Mutex<Network> = Mutex::new(Network {
 });
 
 struct Network {
-    /// By sending and receiving node.
+    /// The links, keyed by sending and receiving node.
     links: BTreeMap<(u64, u64), Link>,
-    /// By `host:port`.
+    /// The listeners, keyed by `host:port`.
     listeners: BTreeMap<String, (Process, mpsc::UnboundedSender<Stream>)>,
     pipes: Vec<Weak<Pipe>>,
-    /// Hosts without power.
+    /// The nodes whose hosts have no power.
     off: BTreeSet<u64>,
 }
 
@@ -69,18 +71,18 @@ struct Network {
 struct Link {
     cut: bool,
     quality: Quality,
-    /// Readers that wait until it is mended.
+    /// The readers that wait for the link to be restored.
     waiting: Vec<Waker>,
 }
 
-/// How good a link is, in one direction.
+/// The latency, loss rate and bandwidth of a link in one direction.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Quality {
-    /// Time on the way in microseconds: shortest, longest.
+    /// The minimum and maximum one-way latency, in microseconds.
     pub delay_us: (u64, u64),
-    /// Packets in a thousand that get lost and are sent again.
+    /// The number of packets per thousand that are lost and retransmitted.
     pub lost_permille: u64,
-    /// Time for each KiB in microseconds.
+    /// The transmission time per KiB, in microseconds.
     pub kib_us: u64,
 }
 
@@ -94,12 +96,12 @@ impl Quality {
     }
 }
 
-/// Makes the link from one node to another this good.
+/// Sets the quality of the link from node `from` to node `to`.
 pub fn set_quality(from: u64, to: u64, quality: Quality) {
     NETWORK.lock().links.entry((from, to)).or_default().quality = quality;
 }
 
-/// Cuts the link from one node to another, or mends it.
+/// Cuts or restores the link from node `from` to node `to`.
 pub fn set_cut(from: u64, to: u64, cut: bool) {
     let waiting = {
         let mut network = NETWORK.lock();
@@ -110,8 +112,8 @@ pub fn set_cut(from: u64, to: u64, cut: bool) {
     waiting.into_iter().for_each(Waker::wake);
 }
 
-/// Takes the power of a host away before its process dies, or gives it back: without power nobody
-/// is told that the process is gone.
+/// Powers a host off or on. Power it off before killing its process, so that peers receive no
+/// connection reset.
 pub fn set_power(node_id: u64, on: bool) {
     let mut network = NETWORK.lock();
     if on {
@@ -150,7 +152,7 @@ struct Pipe {
 }
 
 struct Flow {
-    /// When each piece arrives, and the piece.
+    /// The chunks in flight, each with its arrival time.
     pieces: VecDeque<(Instant, Bytes)>,
     bytes: usize,
     last_arrival: Instant,
@@ -186,7 +188,8 @@ impl Pipe {
         link.map(|link| link.quality).unwrap_or_default()
     }
 
-    /// Whether the link is cut; if so, the reader is woken when it is mended.
+    /// Returns whether the link is cut. If so, registers the reader to be woken when the link is
+    /// restored.
     fn is_cut(&self, context: &Context<'_>) -> bool {
         let mut network = NETWORK.lock();
         let link = network.links.entry((self.from.node_id(), self.to.node_id())).or_default();
@@ -210,7 +213,7 @@ impl Pipe {
     }
 }
 
-/// A connection, as one of its ends sees it.
+/// One end of a simulated connection.
 pub struct Stream {
     reads: Arc<Pipe>,
     writes: Arc<Pipe>,
@@ -219,7 +222,7 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// Connects the process that calls to `host:port`.
+    /// Connects the current process to `host:port`.
     pub async fn connect(address: impl AsRef<str>) -> io::Result<Self> {
         connect(Process::current(), address.as_ref()).await
     }
@@ -253,7 +256,7 @@ async fn connect(from: Process, address: &str) -> io::Result<Stream> {
         };
         let near = from.descriptor()?;
         let Ok(far) = process.descriptor() else {
-            // It waits until it is accepted.
+            // The server has no free descriptor, so the connection waits in the backlog.
             tokio::time::sleep(SYN_INTERVAL).await;
             continue;
         };
@@ -266,11 +269,11 @@ async fn connect(from: Process, address: &str) -> io::Result<Stream> {
     }
 }
 
-/// Hosts are called `node-<id>`.
+/// Parses the node ID from an address whose host is `node-<id>`.
 fn node_of(address: &str) -> io::Result<u64> {
     let host = address.split(':').next().unwrap_or(address);
     let number = host.strip_prefix("node-").and_then(|number| number.parse().ok());
-    number.ok_or_else(|| io::Error::other(format!("{address} is no simulated host")))
+    number.ok_or_else(|| io::Error::other(format!("{address} is not a simulated host")))
 }
 
 impl AsyncRead for Stream {
@@ -381,7 +384,8 @@ impl AsyncWrite for Stream {
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        // A dead process has broken its connections already, or nobody is to know.
+        // The connections of a dead process were already reset, or must stay silent because its
+        // host lost power.
         if !self.writes.from.is_dead() {
             self.writes.close(End::Eof);
             self.reads.close(End::Reset);
@@ -395,14 +399,14 @@ impl Connected for Stream {
     fn connect_info(&self) {}
 }
 
-/// Where connections arrive.
+/// A simulated listening socket.
 pub struct Listener(mpsc::UnboundedReceiver<Stream>);
 
 impl Listener {
-    /// Listens at `host:port` for the process that calls.
+    /// Listens on `host:port` in the current process.
     ///
     /// # Errors
-    /// None; real ones have some.
+    /// Never fails. The signature matches the production implementation.
     pub fn bind(address: &str) -> io::Result<Self> {
         let (sender, receiver) = mpsc::unbounded_channel();
         let listener = (Process::current(), sender);
@@ -411,10 +415,10 @@ impl Listener {
     }
 }
 
-/// The connections that arrive at `listener`. Simulated ports are never full.
+/// Returns the connections that `listener` accepts. Simulated ports have no connection limit.
 ///
 /// # Errors
-/// None; real ones have some.
+/// Never fails. The signature matches the production implementation.
 pub fn incoming(
     listener: Listener,
     _connections_max: usize,
@@ -423,28 +427,29 @@ pub fn incoming(
     Ok(futures::StreamExt::map(streams, Ok))
 }
 
-/// None: simulated nodes have no certificates.
+/// Returns `None`, because simulated nodes have no certificates.
 pub fn first_certificate_to_end() -> Option<(std::path::PathBuf, u64)> {
     None
 }
 
-/// Nothing: no port is full.
+/// Does nothing, because simulated ports never evict connections.
 pub fn keep_connection<T>(_: &tonic::Request<T>) {}
 
-/// A channel of the process that calls, which connects when it is first used.
+/// Returns a gRPC channel of the current process that connects on first use.
 pub fn connect_lazy(endpoint: &Endpoint) -> Channel {
     let endpoint = endpoint.clone().executor(Handle::current());
     endpoint.connect_with_connector_lazy(Connector(Process::current()))
 }
 
-/// What a connection sends is made as it is sent, by the process that sends it.
+/// Runs a connection's tasks inside the sending process, because they produce request bodies as
+/// they send them.
 impl hyper::rt::Executor<Pin<Box<dyn Future<Output = ()> + Send>>> for Handle {
     fn execute(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
         self.spawn(task);
     }
 }
 
-/// The same: what is simulated is not damaged on the way.
+/// Returns a plain lazily connected channel, because the simulated network never corrupts data.
 pub fn connect_checked(endpoint: &Endpoint) -> Channel {
     connect_lazy(endpoint)
 }
@@ -469,12 +474,12 @@ impl Service<Uri> for Connector {
     }
 }
 
-/// Answers calls as a part of the process that calls this.
+/// Wraps `service` so that it handles requests inside the current process.
 pub fn of_this_node<S>(service: S) -> OfNode<S> {
     OfNode { handle: Handle::current(), service }
 }
 
-/// Reads `stream` as a part of the process that calls this.
+/// Wraps `stream` so that it is polled inside the current process.
 pub fn stream_of_this_node<S: futures::Stream + Unpin>(
     mut stream: S,
 ) -> impl futures::Stream<Item = S::Item> {
@@ -485,7 +490,7 @@ pub fn stream_of_this_node<S: futures::Stream + Unpin>(
     })
 }
 
-/// A service whose calls belong to a process.
+/// A service that handles its requests inside a simulated process.
 #[derive(Clone)]
 pub struct OfNode<S> {
     handle: Handle,
@@ -522,7 +527,8 @@ where
     }
 }
 
-/// The body of an answer, which does its work as it is sent.
+/// A response body that is polled inside a simulated process, because it produces its frames
+/// lazily.
 pub struct BodyOfNode<B: http_body::Body> {
     handle: Handle,
     state: BodyState<B>,

@@ -1,4 +1,4 @@
-//! One value for each node, where several share a process.
+//! Per-node values for the simulation, in which all nodes share one OS process.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,21 +7,22 @@ use parking_lot::Mutex;
 
 use super::Process;
 
-/// One value for each incarnation of a node.
+/// A value that exists once per incarnation of a node.
 #[derive(Debug)]
 pub struct PerNode<T> {
-    /// What the product would have; here every node begins with the default.
+    /// The initial value in production. It is unused here, because every node starts with
+    /// `T::default()`.
     _only: T,
     values: Mutex<BTreeMap<(u64, u64), Arc<T>>>,
 }
 
 impl<T: Default> PerNode<T> {
-    /// Begins with `value`, which is the default.
+    /// Creates the wrapper. `value` must equal `T::default()`.
     pub const fn new(value: T) -> Self {
         Self { _only: value, values: Mutex::new(BTreeMap::new()) }
     }
 
-    /// The value of this node.
+    /// Calls `use_it` with the current node's value.
     pub fn with<R>(&self, use_it: impl FnOnce(&T) -> R) -> R {
         let process = Process::current();
         let key = (process.node_id(), process.incarnation());

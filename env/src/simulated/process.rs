@@ -1,4 +1,4 @@
-//! A simulated process: running, paused or dead.
+//! A simulated process, which is running, paused or dead.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -27,11 +27,11 @@ use super::thread::Pool;
 use super::thread::Threaded;
 use super::trace;
 
-/// Where every disk is mounted.
+/// The directory under which all disks are mounted.
 const ROOT: &str = "/sim";
-/// Threads that serve clients.
+/// The number of threads in a process's main pool, which serves clients.
 const THREADS: usize = 4;
-/// What the system answers when a process has as many files open as it may.
+/// The error number `EMFILE`, returned when a process reaches its descriptor limit.
 const TOO_MANY_OPEN_FILES: i32 = 24;
 
 thread_local! {
@@ -58,7 +58,7 @@ struct Inner {
 
 enum Life {
     Running,
-    /// The process is paused; these tasks wanted to run.
+    /// The process is paused. The wakers belong to tasks that tried to run during the pause.
     Paused(Vec<Waker>),
     Dead,
 }
@@ -70,7 +70,7 @@ impl fmt::Debug for Process {
 }
 
 impl Process {
-    /// Starts node `node_id` for the time `incarnation` on `disk`.
+    /// Starts the given incarnation of node `node_id` on `disk`.
     pub fn start(node_id: u64, incarnation: u64, disk: Disk) -> Self {
         let process = Self(Arc::new(Inner {
             node_id,
@@ -87,41 +87,41 @@ impl Process {
         process
     }
 
-    /// The process whose task runs now.
+    /// Returns the process of the current task.
     ///
     /// # Panics
-    /// Outside of any process: product code must run in one.
+    /// Panics outside a simulated process. Product code must always run inside one.
     pub fn current() -> Self {
         Handle::current().process
     }
 
-    /// The process whose task runs now, if one does.
+    /// Returns the process of the current task, or `None` outside a simulated process.
     pub fn try_current() -> Option<Self> {
         CURRENT.with(|current| current.borrow().as_ref().map(|handle| handle.process.clone()))
     }
 
-    /// The node.
+    /// Returns the ID of the node.
     pub fn node_id(&self) -> u64 {
         self.0.node_id
     }
 
-    /// How often the node was started before.
+    /// Returns the number of times that the node was started before.
     pub fn incarnation(&self) -> u64 {
         self.0.incarnation
     }
 
-    /// Its disk.
+    /// Returns the disk of the process.
     pub fn disk(&self) -> &Disk {
         &self.0.disk
     }
 
-    /// Where it sees its disk. Another incarnation sees it elsewhere, so that nothing a dead one
-    /// still does can reach it.
+    /// Returns the mount point of the process's disk. Each incarnation has a different one, so that
+    /// a dead incarnation cannot affect its successor's files.
     pub fn directory(&self) -> PathBuf {
         Path::new(ROOT).join(format!("{self:?}"))
     }
 
-    /// The process that sees its disk at the beginning of `path`, and the rest of the path.
+    /// Returns the process whose mount point is a prefix of `path`, and the rest of the path.
     pub(super) fn of_path(path: &Path) -> Option<(Self, &Path)> {
         let rest = path.strip_prefix(ROOT).ok()?;
         let mount = rest.components().next()?;
@@ -131,7 +131,7 @@ impl Process {
         Some((process, rest.strip_prefix(mount).ok()?))
     }
 
-    /// Runs `future` as a part of this process, on one of the threads that serve clients.
+    /// Wraps `future` to run inside this process, on its main thread pool.
     pub fn run<F>(&self, future: F) -> InProcess<F>
     where
         F: Future + Send + 'static,
@@ -144,13 +144,13 @@ impl Process {
         Handle { process: self.clone(), threads: self.0.threads.clone() }
     }
 
-    /// Does something at once as a part of this process.
+    /// Runs `work` synchronously inside this process.
     pub fn now<R>(&self, work: impl FnOnce() -> R) -> R {
         let _inside = Inside::enter(&self.main());
         work()
     }
 
-    /// Ends it at once, as `kill -9` does. Later calls change nothing.
+    /// Kills the process immediately, like `kill -9`. Does nothing if it is already dead.
     pub fn kill(&self, why: &str) {
         if std::mem::replace(&mut *self.0.life.lock(), Life::Dead).is_dead() {
             return;
@@ -159,17 +159,17 @@ impl Process {
         net::process_died(self);
         self.0.died.send_replace(Some(why.to_owned()));
         if Self::try_current().is_some_and(|current| Arc::ptr_eq(&current.0, &self.0)) {
-            // Not even the call that killed it returns.
+            // A process that kills itself never returns from this call.
             thread::pass(Duration::MAX);
         }
     }
 
-    /// Lets it have at most `count` files and connections open at a time.
+    /// Limits the number of files and connections that the process may have open.
     pub fn set_open_files_max(&self, count: u64) {
         self.0.open_files_max.store(count, Ordering::Relaxed);
     }
 
-    /// Takes a descriptor, which is free again when the result is dropped.
+    /// Allocates a file descriptor, which is released on drop.
     pub(super) fn descriptor(&self) -> io::Result<Descriptor> {
         if self.0.open_files.load(Ordering::Relaxed)
             >= self.0.open_files_max.load(Ordering::Relaxed)
@@ -180,12 +180,12 @@ impl Process {
         Ok(Descriptor(self.clone()))
     }
 
-    /// Whether it has ended.
+    /// Returns whether the process has died.
     pub fn is_dead(&self) -> bool {
         self.0.life.lock().is_dead()
     }
 
-    /// Resolves when it has ended, with the reason.
+    /// Waits until the process has died, and returns the reason.
     pub async fn dead(&self) -> String {
         let mut died = self.0.died.subscribe();
         match died.wait_for(Option::is_some).await {
@@ -198,7 +198,7 @@ impl Process {
     pub fn pause(&self) {
         let mut life = self.0.life.lock();
         if matches!(*life, Life::Running) {
-            trace::note(format_args!("{self:?} stands still"));
+            trace::note(format_args!("{self:?} is paused"));
             *life = Life::Paused(Vec::new());
         }
     }
@@ -216,13 +216,13 @@ impl Process {
                 Life::Running | Life::Dead => return,
             }
         };
-        trace::note(format_args!("{self:?} goes on"));
+        trace::note(format_args!("{self:?} resumes"));
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// Sets its wall clock wrong by this much.
+    /// Offsets the process's wall clock by `wrong_ms` milliseconds.
     pub fn set_clock_wrong_ms(&self, wrong_ms: i64) {
-        trace::note(format_args!("{self:?} has a clock {wrong_ms} ms wrong"));
+        trace::note(format_args!("{self:?} has a clock skew of {wrong_ms} ms"));
         self.0.clock_wrong_ms.store(wrong_ms, Ordering::Relaxed);
     }
 
@@ -230,7 +230,8 @@ impl Process {
         self.0.clock_wrong_ms.load(Ordering::Relaxed)
     }
 
-    /// Whether a task of it may run now; if not, it is woken when it may.
+    /// Returns whether the process's tasks may run. If the process is paused, registers the task to
+    /// be woken when it resumes.
     pub(super) fn may_run(&self, context: &Context<'_>) -> bool {
         match &mut *self.0.life.lock() {
             Life::Running => true,
@@ -249,7 +250,7 @@ impl Life {
     }
 }
 
-/// A file or connection that a process has open.
+/// A file descriptor of a process, held by an open file or connection.
 pub(super) struct Descriptor(Process);
 
 impl Drop for Descriptor {
@@ -273,7 +274,8 @@ where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
-    /// Runs `future` on one of the threads of `handle`, or on one that it has for itself.
+    /// Runs `future` on the thread pool of `handle`, or on a dedicated thread if `own_thread` is
+    /// set.
     pub(super) fn new(handle: Handle, own_thread: bool, future: F) -> Self {
         let pool = (!own_thread).then(|| handle.threads.clone());
         Self { handle, threaded: Some(Threaded::new(future, pool)) }
@@ -295,7 +297,7 @@ where
         let Some(threaded) = &mut self.threaded else { return Poll::Pending };
         let _inside = Inside::enter(&handle);
         let outcome = threaded.poll(context);
-        // What it did last, it did not live to tell.
+        // If the process died during the poll, its result must not be observed.
         if handle.process.is_dead() { Poll::Pending } else { outcome }
     }
 }
@@ -308,11 +310,11 @@ where
     fn drop(&mut self) {
         let Some(threaded) = self.threaded.take_if(|threaded| threaded.waits()) else { return };
         if self.handle.process.is_dead() {
-            // Nothing of it tidies up.
+            // A killed process runs no destructors.
             std::mem::forget(threaded);
             return;
         }
-        // A thread ends its call, though nobody wants the outcome any more.
+        // A real thread would finish its blocking call even though the result is no longer needed.
         let mut rest = Self { handle: self.handle.clone(), threaded: Some(threaded) };
         tokio::spawn(std::future::poll_fn(move |context| {
             let _ = Pin::new(&mut rest).poll(context);
@@ -323,7 +325,7 @@ where
 }
 
 impl Handle {
-    /// Polls something that a task outside of all processes owns, as a part of this one.
+    /// Calls `poll` inside this handle's process, on behalf of a task that belongs to no process.
     pub(super) fn enter_while<T>(
         &self,
         context: &mut Context<'_>,
@@ -336,19 +338,19 @@ impl Handle {
         poll(context)
     }
 
-    /// That of the task that runs now.
+    /// Returns the handle of the current task.
     ///
     /// # Panics
-    /// Outside of any process: product code must run in one.
+    /// Panics outside a simulated process. Product code must always run inside one.
     pub fn current() -> Self {
         match CURRENT.with(|current| current.borrow().clone()) {
             Some(handle) => handle,
-            None => panic!("this runs outside of every simulated process"),
+            None => panic!("called outside a simulated process"),
         }
     }
 }
 
-/// While it lives, its process and threads are the current ones.
+/// A guard that makes a handle the current one, and restores the previous handle on drop.
 struct Inside(Option<Handle>);
 
 impl Inside {

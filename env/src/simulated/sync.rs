@@ -1,4 +1,5 @@
-//! Locks for whose holders others can wait while time passes.
+//! Simulated locks. A task that waits for a lock lets virtual time advance, so that the holder can
+//! make progress.
 
 use super::thread;
 
@@ -6,43 +7,43 @@ pub use parking_lot::MutexGuard;
 pub use parking_lot::RwLockReadGuard;
 pub use parking_lot::RwLockWriteGuard;
 
-/// As `parking_lot::Mutex`.
+/// A simulated `parking_lot::Mutex`.
 #[derive(Debug, Default)]
 pub struct Mutex<T>(parking_lot::Mutex<T>);
 
 impl<T> Mutex<T> {
-    /// Holds `value`.
+    /// Creates an unlocked mutex.
     pub const fn new(value: T) -> Self {
         Self(parking_lot::Mutex::new(value))
     }
 
-    /// Waits until nobody else holds it.
+    /// Acquires the mutex, waiting in virtual time.
     pub fn lock(&self) -> MutexGuard<'_, T> {
         thread::until(|| self.0.try_lock())
     }
 }
 
-/// As `parking_lot::RwLock`.
+/// A simulated `parking_lot::RwLock`.
 #[derive(Debug, Default)]
 pub struct RwLock<T>(parking_lot::RwLock<T>);
 
 impl<T> RwLock<T> {
-    /// Holds `value`.
+    /// Creates an unlocked lock.
     pub const fn new(value: T) -> Self {
         Self(parking_lot::RwLock::new(value))
     }
 
-    /// Waits until nobody writes.
+    /// Acquires a read lock, waiting in virtual time.
     pub fn read(&self) -> RwLockReadGuard<'_, T> {
         thread::until(|| self.0.try_read())
     }
 
-    /// The same; does not deadlock when the caller already holds a read lock.
+    /// Acquires a read lock, without deadlocking if the caller already holds one.
     pub fn read_recursive(&self) -> RwLockReadGuard<'_, T> {
         thread::until(|| self.0.try_read_recursive())
     }
 
-    /// Waits until nobody else holds it.
+    /// Acquires the write lock, waiting in virtual time.
     pub fn write(&self) -> RwLockWriteGuard<'_, T> {
         thread::until(|| self.0.try_write())
     }

@@ -1,13 +1,14 @@
-//! The tables as an ordered map in memory, with files on the simulated disk as RocksDB has them.
+//! A simulated key-value store: an in-memory ordered map that persists to RocksDB-like files on the
+//! simulated disk.
 //!
-//! Without a write-ahead log: what was written since the last flush is lost with the process, all of it
-//! or nothing, and chance decides when it flushes automatically.
+//! There is no write-ahead log. A crash loses all writes since the last completed flush, and
+//! automatic flushes happen at random.
 //!
-//! | file | what it is |
+//! | file | content |
 //! |---|---|
-//! | `000007.sst` | changes between two flushes; never changed, snapshots link to it |
-//! | `MANIFEST-000005` | the valid `.sst` files, a line for each change of them; appended to |
-//! | `CURRENT` | the name of the valid `MANIFEST`; replaced |
+//! | `000007.sst` | the changes between two flushes; immutable, and hard-linked by snapshots |
+//! | `MANIFEST-000005` | the live `.sst` files; a line is appended whenever they change |
+//! | `CURRENT` | the name of the current `MANIFEST`; replaced atomically |
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,13 +26,13 @@ use super::sync::Mutex;
 use super::task;
 
 const CURRENT: &str = "CURRENT";
-/// One write in this many flushes.
+/// On average, one in this many writes triggers a flush.
 const FLUSH_ONCE_IN: u64 = 150;
-/// More `.sst` files are merged into one.
+/// The number of `.sst` files at which the next flush compacts them into one.
 const FILES_MAX: usize = 6;
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
-/// New values by key; `None`: the key is gone.
+/// New values by key, where `None` is a tombstone.
 type Changes = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
 pub struct Tables(Arc<Open>);
@@ -43,7 +44,7 @@ struct Open {
 }
 
 struct Memory {
-    /// Copied when it changes while somebody still reads, so that a scan sees one state.
+    /// The current contents. The map is copy-on-write, so that a scan sees a consistent snapshot.
     map: Arc<Map>,
     unflushed: Changes,
 }
@@ -52,7 +53,7 @@ struct Files {
     manifest: fs::File,
     live: Vec<String>,
     next_number: u64,
-    /// Why a flush failed. Nothing is written afterwards.
+    /// The error of a failed flush. Once it is set, every later flush fails.
     failed: Option<String>,
     closed: bool,
 }
@@ -94,7 +95,7 @@ impl Memory {
 impl Tables {
     pub fn open(directory: &Path) -> io::Result<Self> {
         fs::create_dir_all(directory)?;
-        // Without it a new database is made, whatever else there is.
+        // Without `CURRENT`, a new database is created regardless of any other files.
         let (live, map) = match fs::exists(directory.join(CURRENT))? {
             true => read(directory)?,
             false => (Vec::new(), Map::new()),
@@ -178,18 +179,18 @@ impl Tables {
         Ok(())
     }
 
-    /// Nobody looks at it here.
+    /// Returns zero, because the simulation does not use this value.
     pub fn memory_bytes(&self) -> u64 {
         0
     }
 
-    /// Begins a flush and does not wait for it.
+    /// Starts a flush without waiting for it.
     pub fn flush_soon(&self) -> io::Result<()> {
         let open = self.0.clone();
         task::spawn_blocking(move || {
             let mut files = open.files.lock();
             if !files.closed {
-                // The next flush tells.
+                // The next flush reports the error.
                 let _ = open.flush(&mut files, &[]);
             }
         });
@@ -224,7 +225,7 @@ impl Tables {
 }
 
 impl Drop for Tables {
-    /// Waits for a flush that is under way.
+    /// Waits for any flush in progress.
     fn drop(&mut self) {
         self.0.files.lock().closed = true;
     }
@@ -236,14 +237,15 @@ impl Open {
             return Err(io::Error::other(error.clone()));
         }
         self.write_file(files, keys).inspect_err(|error| {
-            // Like RocksDB, it resumes when there is room again.
+            // Like RocksDB, the store recovers from a full disk once space is available.
             if error.kind() != io::ErrorKind::StorageFull {
                 files.failed = Some(error.to_string());
             }
         })
     }
 
-    /// Brings what was written into a new file; merges the files when there are many. Returns the values of `keys` there.
+    /// Writes the unflushed changes to a new file, and compacts the files if there are too many.
+    /// Returns the values of `keys` as of this flush.
     fn write_file(&self, files: &mut Files, keys: &[&[u8]]) -> io::Result<Vec<Option<Vec<u8>>>> {
         let (changes, merged, values, unflushed) = {
             let mut memory = self.memory.write();
@@ -294,11 +296,11 @@ impl Files {
     }
 }
 
-/// Names of the valid `.sst` files, and what they say together.
+/// Returns the names of the live `.sst` files and their merged contents.
 fn read(directory: &Path) -> io::Result<(Vec<String>, Map)> {
     let manifest = fs::read_to_string(directory.join(CURRENT))?;
     let manifest = fs::read_to_string(directory.join(manifest.trim_end()))?;
-    // What follows the last line is a write that was torn.
+    // Any bytes after the last newline are a torn write.
     let whole = manifest.rfind('\n').map_or("", |end| &manifest[..end]);
     let last = whole.lines().next_back().ok_or_else(|| damaged("MANIFEST"))?;
     let live: Vec<String> = last.split_whitespace().skip(1).map(ToOwned::to_owned).collect();
@@ -321,14 +323,14 @@ fn names(directory: &Path) -> io::Result<Vec<String>> {
         .collect()
 }
 
-/// The number of a file that the tables own.
+/// Returns the file number in `name`, or `None` if it is not one of the store's numbered files.
 fn number_in(name: &str) -> Option<u64> {
     let number = name.strip_prefix("MANIFEST-").or_else(|| name.strip_suffix(".sst"));
     number.or_else(|| name.strip_suffix(".dbtmp"))?.parse().ok()
 }
 
 fn damaged(name: &str) -> io::Error {
-    io::Error::other(format!("Corruption: {name} of the simulated tables"))
+    io::Error::other(format!("Corruption: {name} of the simulated state store"))
 }
 
 fn encode<'a>(changes: impl Iterator<Item = (&'a Vec<u8>, Option<&'a Vec<u8>>)>) -> Vec<u8> {
@@ -351,7 +353,8 @@ fn decode(mut bytes: &[u8]) -> Option<Changes> {
     Some(changes)
 }
 
-/// A key or value; the inner `None` stands for a key that is gone.
+/// Decodes a length-prefixed key or value. The outer `None` means truncated input, and the inner
+/// `None` is a tombstone.
 fn part(bytes: &mut &[u8]) -> Option<Option<Vec<u8>>> {
     let (length, rest) = bytes.split_first_chunk::<4>()?;
     let length = u32::from_le_bytes(*length);

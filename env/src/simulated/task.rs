@@ -1,4 +1,4 @@
-//! Tasks in place of threads.
+//! Simulated tasks and threads, all of which run as tasks on the simulation's single runtime.
 
 use std::future::Future;
 use std::io;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use openraft::AsyncRuntime;
 use openraft::OptionalSend;
-#[allow(deprecated, reason = "as in the product")]
+#[allow(deprecated, reason = "the replacement would add a crate dependency")]
 use openraft::impls::TokioRuntime;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -17,7 +17,7 @@ use super::process::InProcess;
 use super::thread;
 use super::thread::Pool;
 
-/// Runs `future` as a part of the process that calls.
+/// Spawns `future` in the current process.
 pub fn spawn<F>(future: F) -> JoinHandle<F::Output>
 where
     F: Future + Send + 'static,
@@ -26,7 +26,7 @@ where
     Handle::current().spawn(future)
 }
 
-/// Runs `future` as a part of the process that calls, on a thread of its own.
+/// Spawns `future` in the current process, on a dedicated simulated thread.
 fn spawn_thread<F>(future: F) -> JoinHandle<F::Output>
 where
     F: Future + Send + 'static,
@@ -35,7 +35,7 @@ where
     tokio::spawn(InProcess::new(Handle::current(), true, future))
 }
 
-/// Threads of a process that run its tasks.
+/// A handle to a thread pool of a simulated process.
 #[derive(Clone, Debug)]
 pub struct Handle {
     pub(super) process: Process,
@@ -43,7 +43,7 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Runs `future` there.
+    /// Spawns `future` on this thread pool.
     pub fn spawn<F>(&self, future: F) -> JoinHandle<F::Output>
     where
         F: Future + Send + 'static,
@@ -52,16 +52,16 @@ impl Handle {
         tokio::spawn(InProcess::new(self.clone(), false, future))
     }
 
-    /// There is one runtime, which is entered already.
+    /// Does nothing, because the simulation's only runtime is always entered.
     pub fn enter(&self) -> Entered {
         Entered
     }
 }
 
-/// What the real one gives.
+/// A stand-in for tokio's `EnterGuard`.
 pub struct Entered;
 
-/// Does `work` at once.
+/// Runs `work` on a dedicated simulated thread.
 pub fn spawn_blocking<R: Send + 'static>(
     work: impl FnOnce() -> R + Send + 'static,
 ) -> JoinHandle<R> {
@@ -137,7 +137,8 @@ pub struct Queue<T> {
 }
 
 impl<T: Send + 'static> Queue<T> {
-    /// The worker takes what waits. What comes meanwhile waits for the next round.
+    /// Runs `worker` on a dedicated simulated thread. Items that arrive during a batch are
+    /// processed in the next batch.
     pub fn start(mut self, _: &str, mut worker: impl Worker<Item = T>) -> io::Result<()> {
         spawn_thread(async move {
             while let Some(batch) = self.next_batch(worker.idle_timeout()).await {
@@ -164,11 +165,11 @@ impl<T: Send + 'static> Queue<T> {
     }
 }
 
-/// openraft's tasks are tasks of the process that started it.
+/// The async runtime for openraft, which spawns its tasks in the current simulated process.
 #[derive(Debug)]
 pub struct Runtime;
 
-#[allow(deprecated, reason = "as in the product")]
+#[allow(deprecated, reason = "the replacement would add a crate dependency")]
 type Tokio = TokioRuntime;
 
 impl AsyncRuntime for Runtime {
@@ -227,7 +228,7 @@ impl AsyncRuntime for Runtime {
     }
 
     fn block_on<F: Future<Output = T>, T>(&mut self, _: F) -> T {
-        panic!("the simulation has one runtime, which is running")
+        panic!("block_on is not supported, because the simulation's only runtime is running")
     }
 
     async fn spawn_blocking<F, T>(work: F) -> Result<T, io::Error>

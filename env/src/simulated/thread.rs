@@ -1,7 +1,8 @@
-//! Threads, as far as a simulation in one thread needs them: calls that take time.
+//! Simulated threads, which let a blocking call take virtual time in a single-threaded simulation.
 //!
-//! Each poll of a task runs on a stack of its own. A call in the middle of it can wait ([`pass`]): the
-//! stack is put aside, locks held, and the others continue, as when a thread waits for its disk.
+//! Each poll of a task runs in a stackful coroutine. A blocking call ([`pass`]) suspends the
+//! coroutine with its locks still held, and other tasks continue, just as when a thread waits for
+//! the disk.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -17,47 +18,49 @@ use generator::Gn;
 use parking_lot::Mutex;
 use tokio::time::Sleep;
 
-/// Far more than any call needs; only what is touched takes memory.
+/// The stack size of a coroutine. It is generous, because only touched pages use memory.
 const STACK_WORDS: usize = (2 << 20) / size_of::<usize>();
 
-/// Stacks that nobody uses at the moment. Never dropped: that would unwind them.
+/// Idle coroutines, kept for reuse. They are never dropped, because that would unwind their stacks.
 static IDLE: Mutex<Vec<Thread>> = Mutex::new(Vec::new());
 
 type Job = Box<dyn FnOnce() + Send>;
 type Thread = Generator<'static, Job, Event>;
 
 enum Event {
-    /// The poll is over.
+    /// The poll has returned.
     Polled,
-    /// The poll waits in the middle of a call.
+    /// The poll is suspended in a blocking call for the given duration.
     Waits(Duration),
 }
 
-/// Lets time pass in the middle of a call. Outside of tasks of a process no time passes.
-#[expect(deprecated, reason = "the other interface does not reach into calls")]
+/// Blocks the current simulated thread for `duration`. Returns immediately outside a task of a
+/// simulated process.
+#[expect(deprecated, reason = "the scoped API cannot yield from nested calls")]
 pub(super) fn pass(duration: Duration) {
     if !duration.is_zero() && generator::is_generator() {
         generator::yield_with(Event::Waits(duration));
     }
 }
 
-/// Calls `attempt` until it succeeds.
+/// Retries `attempt` with backoff until it returns `Some`.
 ///
 /// # Panics
-/// Outside of tasks of a process, where nobody can wait, unless the first attempt succeeds.
+/// Panics if the first attempt fails outside a task of a simulated process, where blocking is
+/// impossible.
 pub(super) fn until<T>(attempt: impl Fn() -> Option<T>) -> T {
     let mut pause = Duration::from_millis(1);
     loop {
         if let Some(done) = attempt() {
             return done;
         }
-        assert!(generator::is_generator(), "the checks wait for a lock that a node holds");
+        assert!(generator::is_generator(), "an invariant check needs a lock that a node holds");
         pass(pause);
         pause = (pause * 2).min(Duration::from_millis(16));
     }
 }
 
-#[expect(deprecated, reason = "the other interface does not reach into calls")]
+#[expect(deprecated, reason = "the scoped API cannot yield from nested calls")]
 fn thread() -> Thread {
     let idle = IDLE.lock().pop();
     idle.unwrap_or_else(|| {
@@ -72,7 +75,7 @@ fn thread() -> Thread {
     })
 }
 
-/// Threads that share the work of some tasks: while all of them wait, none of these tasks runs.
+/// A simulated thread pool. While all its threads are blocked, none of its tasks can run.
 #[derive(Clone, Debug)]
 pub(super) struct Pool(Arc<Mutex<PoolState>>);
 
@@ -87,7 +90,8 @@ impl Pool {
         Self(Arc::new(Mutex::new(PoolState { free: threads, waiting: VecDeque::new() })))
     }
 
-    /// Whether a task may run now; if not, it is woken when it may.
+    /// Returns whether a thread is free. Otherwise registers the task to be woken when one is
+    /// released.
     fn has_room(&self, context: &Context<'_>) -> bool {
         let mut state = self.0.lock();
         if state.free == 0 {
@@ -110,16 +114,16 @@ impl Pool {
     }
 }
 
-/// A future whose calls may take time.
+/// A future that is polled on a simulated thread, so that it can make blocking calls.
 pub(super) struct Threaded<F: Future> {
     pool: Option<Pool>,
     state: State<F>,
 }
 
 enum State<F: Future> {
-    /// Between two polls.
+    /// The future is between two polls.
     Rests(Pin<Box<F>>),
-    /// In the middle of one.
+    /// The future is suspended in a blocking call during a poll.
     Waits {
         thread: Thread,
         until: Pin<Box<Sleep>>,
@@ -128,7 +132,7 @@ enum State<F: Future> {
     Over,
 }
 
-/// Where a poll leaves the future and what it returned.
+/// The slot through which the coroutine returns the future and the result of the poll.
 type Polled<F> = Arc<Mutex<Option<(Pin<Box<F>>, Poll<<F as Future>::Output>)>>>;
 
 impl<F> Threaded<F>
@@ -136,7 +140,7 @@ where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
-    /// Runs `future` on the threads of `pool`, or on one of its own.
+    /// Runs `future` on a thread of `pool`, or on a dedicated thread if `pool` is `None`.
     pub(super) fn new(future: F, pool: Option<Pool>) -> Self {
         Self { pool, state: State::Rests(Box::pin(future)) }
     }
@@ -172,7 +176,7 @@ where
                 }
                 let until = Box::pin(tokio::time::sleep(duration));
                 self.state = State::Waits { thread, until, polled };
-                // Registers the timer.
+                // Poll again to register the timer.
                 self.poll(context)
             }
             Some(Event::Polled) => {
@@ -181,7 +185,7 @@ where
                 if outcome.is_pending() {
                     self.state = State::Rests(future);
                     if waited {
-                        // Any wake-up during the wait had no effect.
+                        // Wake-ups that arrived while the thread was blocked were lost.
                         context.waker().wake_by_ref();
                     }
                 }
@@ -191,7 +195,7 @@ where
         }
     }
 
-    /// Whether a call is under way.
+    /// Returns whether the future is suspended in a blocking call.
     pub(super) fn waits(&self) -> bool {
         matches!(self.state, State::Waits { .. })
     }

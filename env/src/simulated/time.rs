@@ -8,17 +8,17 @@ pub use tokio::time::Instant;
 
 use super::Process;
 
-/// Wall clock at the start of a run, seconds since 1970.
+/// The wall-clock time at the start of a run, as Unix time in seconds.
 const START_S: u64 = 1_790_000_000;
 
 static START: std::sync::OnceLock<Instant> = std::sync::OnceLock::new();
 
-/// Time since the start of the run. The first call is the start.
+/// Returns the virtual time since the start of the run. The first call defines the start.
 pub fn elapsed() -> Duration {
     START.get_or_init(Instant::now).elapsed()
 }
 
-/// The wall clock of this node, which a fault may have set wrong.
+/// Returns the current node's wall-clock time, including any injected clock skew.
 pub fn wall() -> SystemTime {
     let right = UNIX_EPOCH + Duration::from_secs(START_S) + elapsed();
     let wrong_ms = Process::try_current().map_or(0, |process| process.clock_wrong_ms());
@@ -29,12 +29,12 @@ pub fn wall() -> SystemTime {
     }
 }
 
-/// No machine is ever suspended.
+/// Returns the time since the start of the run, because simulated machines are never suspended.
 pub fn since_boot() -> Duration {
     elapsed()
 }
 
-/// CPU time of this thread. Always 0: all nodes share one thread.
+/// Returns zero, because all nodes share one thread and their CPU time cannot be separated.
 pub fn of_thread() -> Duration {
     Duration::ZERO
 }

@@ -1,4 +1,5 @@
-//! What happened, as one hash and, if asked for, as lines of a file; and what must not have.
+//! The event trace of a run, kept as a running hash and optionally written to a file, and the first
+//! invariant violation.
 
 use std::fmt;
 use std::fmt::Write as _;
@@ -20,18 +21,18 @@ struct Trace {
     violation: Option<String>,
 }
 
-/// Writes every event to `file` as well.
+/// Writes every subsequent event to `file`, in addition to hashing it.
 pub fn to_file(file: File) {
     TRACE.lock().file = Some(BufWriter::new(file));
 }
 
-/// Notes an event.
+/// Records an event with the current virtual time.
 pub fn note(event: fmt::Arguments<'_>) {
     let mut trace = TRACE.lock();
     let trace = &mut *trace;
     trace.line.clear();
     let now_us = super::time::elapsed().as_micros();
-    // Writing to a string does not fail.
+    // Writing to a `String` cannot fail.
     let _ = write!(trace.line, "{now_us} {event}");
     trace.hash = xxh3_64_with_seed(trace.line.as_bytes(), trace.hash);
     trace.events += 1;
@@ -40,7 +41,7 @@ pub fn note(event: fmt::Arguments<'_>) {
     }
 }
 
-/// Notes that something happened that must not. The first one ends the run.
+/// Records an invariant violation. The first violation ends the run.
 pub fn violation(what: fmt::Arguments<'_>) {
     note(format_args!("VIOLATION {what}"));
     let mut trace = TRACE.lock();
@@ -49,12 +50,12 @@ pub fn violation(what: fmt::Arguments<'_>) {
     }
 }
 
-/// What must not have happened, if something did.
+/// Returns the first invariant violation, if any.
 pub fn violated() -> Option<String> {
     TRACE.lock().violation.clone()
 }
 
-/// Hash and number of all events so far; completes the file.
+/// Flushes the trace file, and returns the hash and the number of all events so far.
 pub fn finish() -> (u64, u64) {
     let mut trace = TRACE.lock();
     if let Some(file) = &mut trace.file {

@@ -1,10 +1,12 @@
-//! `apache.rocketmq.v2.MessagingService`: routes and assignments from the table, all else from a broker.
+//! The `apache.rocketmq.v2.MessagingService` of the name server.
 //!
-//! Clients go to the brokers in their routes; but some make single calls at the address that they were given
-//! (RecallMessage, EndTransaction, SyncLiteSubscription, NotifyClientTermination), and who knows only a name server
-//! must get everything done.
+//! Routes and assignments come from the route table. All other requests are forwarded to a broker.
+//! Clients normally connect to the brokers in their routes, but some send individual requests
+//! (`RecallMessage`, `EndTransaction`, `SyncLiteSubscription`, `NotifyClientTermination`) to their
+//! configured endpoint. A client that can reach only a name server must also be able to use the
+//! whole API.
 //!
-//! Not here: `x-mq-client-id` and the other headers; they are passed on.
+//! `x-mq-client-id` and the other client headers are forwarded without validation.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -35,8 +37,8 @@ use crate::route_table::RouteTable;
 use super::SharedTable;
 use super::relay::Relay;
 
-/// Broker groups that are told something at the same time: one that hangs must not block the others. Each takes a place
-/// among all relayed calls.
+/// The number of broker groups that a broadcast contacts concurrently, so that a hung group does
+/// not block the others. Each request counts against the limit on forwarded requests.
 const GROUPS_AT_ONCE: usize = 8;
 
 pub(crate) struct Messaging {
@@ -44,10 +46,11 @@ pub(crate) struct Messaging {
     pub(crate) relay: Relay,
 }
 
-/// An answer in parts.
+/// A boxed gRPC message stream.
 type Parts<T> = Pin<Box<dyn Stream<Item = Result<T, tonic::Status>> + Send>>;
 
-/// What a client says on its telemetry stream. A broker that cannot be reached takes nothing of it: the next one gets all.
+/// The commands that a client sends on its telemetry stream. Clones share the stream, and an
+/// unreachable broker consumes nothing, so the next broker receives every command.
 #[derive(Clone)]
 struct Commands(Arc<Mutex<Parts<TelemetryCommand>>>);
 
@@ -59,7 +62,7 @@ impl Stream for Commands {
     }
 }
 
-/// Calls this method of a broker.
+/// Expands to a closure that invokes the given RPC on a broker.
 macro_rules! call {
     ($call:ident) => {
         |mut broker: MessagingServiceClient<Channel>, request| async move {
@@ -68,17 +71,17 @@ macro_rules! call {
     };
 }
 
-/// Passes a call on to one of `$brokers`, and answers with what it says.
+/// Forwards a unary request to one of `$brokers` and returns the broker's response.
 macro_rules! relayed {
-    ($self:ident, $request:ident, $call:ident, $answer:ident, $brokers:expr) => {{
-        let answer = match $brokers {
+    ($self:ident, $request:ident, $call:ident, $response:ident, $brokers:expr) => {{
+        let result = match $brokers {
             Ok(brokers) => {
-                $self.relay.ask(brokers, $request, call!($call), |answer| &answer.status).await
+                $self.relay.ask(brokers, $request, call!($call), |response| &response.status).await
             }
             Err(error) => Err(error),
         };
-        Ok(Response::new(answer.unwrap_or_else(|(code, message)| {
-            let mut failed = $answer::default();
+        Ok(Response::new(result.unwrap_or_else(|(code, message)| {
+            let mut failed = $response::default();
             failed.status = Some(status(stringify!($call), code, message));
             failed
         })))
@@ -131,7 +134,7 @@ impl MessagingService for Messaging {
         let told = self.ask_groups(self.all(), request, call, |answer| &answer.status).await;
         let mut status = told
             .unwrap_or_else(|(code, message)| status("notify_client_termination", code, message));
-        // It had not been at any broker: there is nothing to end.
+        // No broker knows the client, so there is nothing to terminate.
         if status.code() == Code::UnrecognizedClientType {
             status = ok();
         }
@@ -245,7 +248,8 @@ impl MessagingService for Messaging {
         request: Request<SyncLiteSubscriptionRequest>,
     ) -> Result<Response<SyncLiteSubscriptionResponse>, tonic::Status> {
         let topic = named(request.metadata(), request.get_ref().topic.as_ref());
-        // Each group that has the topic has messages of its own: all must know who subscribes.
+        // Each group that has the topic stores different messages, so all of them need the
+        // subscription.
         let groups = match names::topic(&names::of(&topic)) {
             Ok(()) => self.find(&topic, None, |table, topic, now| table.members(topic, now)),
             Err(_) => Ok(self.all()),
@@ -304,12 +308,12 @@ impl MessagingService for Messaging {
         &self,
         request: Request<Streaming<TelemetryCommand>>,
     ) -> Result<Response<Self::TelemetryStream>, tonic::Status> {
-        // Any node of any group takes settings.
+        // Any node of any group can handle the client's settings.
         let brokers = self.all().into_iter().flatten().collect();
         let held = HeldRequest::of(&request);
         let (metadata, extensions, commands) = request.into_parts();
         let commands: Parts<TelemetryCommand> = Box::pin(commands.map(move |command| {
-            // The command is forwarded to the broker.
+            // The command is passed to the broker, so release its bytes from the request budget.
             if let Some(held) = &held {
                 held.clear();
             }
@@ -331,11 +335,12 @@ impl MessagingService for Messaging {
 }
 
 impl Messaging {
-    /// Tells each of `groups`, any node of it, so that a leader that has just died does not matter. Returns a refusal,
-    /// if there is one.
+    /// Sends the request to each of `groups`, trying every node of a group so that a failed leader
+    /// does not matter. Returns the first status that is not `Ok`, or `Ok`.
     ///
     /// # Errors
-    /// No node of a group answers. The other groups are told nevertheless.
+    /// Fails if `groups` is empty or the request cannot be forwarded to one of the groups. The
+    /// other groups still receive the request.
     async fn ask_groups<Req, Res, F, Fut>(
         &self,
         groups: Vec<Vec<String>>,
@@ -372,13 +377,13 @@ impl Messaging {
         failure.map_or(Ok(told), Err)
     }
 
-    /// Addresses of the nodes of each group.
+    /// Returns the client addresses of the nodes of each group.
     fn all(&self) -> Vec<Vec<String>> {
         self.table.read(RouteTable::all_members)
     }
 
-    /// Addresses of the leaders of all groups that have a topic. What has no valid name is for any node: it says what
-    /// is wrong.
+    /// Returns the addresses of the leaders of all groups that have `topic`. For an invalid topic
+    /// name, returns an arbitrary node, which then reports the error.
     fn leaders<T>(
         &self,
         request: &Request<T>,
@@ -397,8 +402,8 @@ impl Messaging {
         }
     }
 
-    /// Address of the leader of the group whose broker the queue names. When it names none that is known, see
-    /// [`Self::leaders`].
+    /// Returns the address of the leader of the group that contains the queue's broker. Falls back
+    /// to [`Self::leaders`] if the broker is missing or unknown.
     fn leaders_of<T>(
         &self,
         request: &Request<T>,
@@ -437,12 +442,13 @@ impl Messaging {
     }
 }
 
-/// What the client's language needs of a route.
+/// Returns the route shape that the client SDK's language requires.
 fn shape<T>(request: &Request<T>) -> Shape {
     Shape::of_language(header(request.metadata(), "x-mq-language"))
 }
 
-/// A topic or consumer group with the namespace of the client, which some clients name in a header alone.
+/// Returns the topic or consumer group with the client's namespace filled in. Some clients send the
+/// namespace only in a header.
 fn named(metadata: &MetadataMap, resource: Option<&Resource>) -> Resource {
     let mut resource = resource.cloned().unwrap_or_default();
     if resource.resource_namespace.is_empty() {
@@ -451,7 +457,7 @@ fn named(metadata: &MetadataMap, resource: Option<&Resource>) -> Resource {
     resource
 }
 
-/// What to tell a client that asked for this topic.
+/// Maps a failed lookup of `topic` to the status code and message for the client.
 fn no_route(reason: &NoRoute, topic: &str) -> (Code, String) {
     let code = match reason {
         NoRoute::UnknownTopic => Code::TopicNotFound,

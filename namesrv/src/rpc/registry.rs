@@ -1,4 +1,5 @@
-//! `raftmq.v1.NameServer`: leaders register, operators list.
+//! The `raftmq.v1.NameServer` service, through which leaders register routes and admin tools and
+//! brokers list them.
 
 use std::time::Duration;
 
@@ -43,10 +44,11 @@ impl Registry {
     fn refuse(&self, stranger: &Caller) -> Status {
         metrics::stranger_refused();
         if self.refusal_log.is_due() {
-            warn!(from = %stranger.address, "somebody without the certificate of a broker tried to register");
+            warn!(from = %stranger.address, "rejected a registration without a broker certificate");
         }
         Status::unauthenticated(format!(
-            "brokers show a certificate for {NODE_NAME} of the CA that this name server knows (tls_ca)"
+            "a broker must present a certificate for {NODE_NAME} issued by the CA that this name \
+             server trusts (tls_ca)"
         ))
     }
 }
@@ -61,7 +63,7 @@ impl NameServer for Registry {
         if let Some(stranger) = caller.filter(|caller| caller.role < Role::Node) {
             return Err(self.refuse(stranger));
         }
-        // Without heartbeats all routes of the group expire.
+        // Protect the connection from eviction: without heartbeats, the group's routes expire.
         Caller::keep(&request);
         let RegisterRequest { route, ttl_ms } = request.into_inner();
         let route = route.ok_or_else(|| Status::invalid_argument("route is missing"))?;
@@ -86,8 +88,9 @@ impl NameServer for Registry {
                 String::new()
             }
             Err(refusal) => {
-                // At debug: the broker logs it, and a deposed leader repeats it every second.
-                debug!(group, term, leader_id, %refusal, "registration refused");
+                // Debug level only: the broker logs the error, and a deposed leader retries every
+                // second.
+                debug!(group, term, leader_id, %refusal, "registration rejected");
                 refusal.to_string()
             }
         };

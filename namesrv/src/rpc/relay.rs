@@ -1,8 +1,7 @@
-//! Passes calls on to brokers.
+//! Forwards client requests to brokers.
 //!
-//! Invariants: bounded calls under way, of which no address gets all; nothing is kept between two calls.
-//!
-//! Not here: which brokers (`super::messaging`).
+//! The number of in-flight requests is bounded, and no single IP address can use all of them. No
+//! connection or state is kept between requests. `super::messaging` selects the brokers.
 
 use std::error::Error as _;
 use std::future::Future;
@@ -36,25 +35,28 @@ use crate::answers::TOO_MANY;
 use crate::answers::hold_next;
 use crate::route_table::NoRoute;
 
-/// Calls under way at once: each is a connection of its own.
+/// The maximum number of in-flight unary requests. Each opens a separate connection.
 const CALLS_MAX: usize = 256;
 const CONNECT_LIMIT: Duration = Duration::from_millis(500);
-/// What clients wait for an answer.
+/// The timeout of a forwarded unary request, equal to the clients' request timeout.
 const CALL_LIMIT: Duration = Duration::from_secs(3);
-/// Brokers that may take a call and not answer, before it is given up: it may be what ends them.
+/// The number of brokers that may accept a request without responding before forwarding stops. The
+/// request itself may be what crashes them.
 const BROKERS_LOST_MAX: usize = 2;
 
-/// A part of an answer: a message with a body of 4 MiB, and its properties.
+/// The maximum size of one response or stream item: a 4 MiB message body plus its properties.
 const PART_BYTES_MAX: usize = 5 << 20;
-/// Answers in parts under way at once: receives, pulls and telemetry, which wait.
+/// The maximum number of in-flight streams (receive, pull and telemetry), which are long-lived.
 const STREAMS_MAX: usize = 1024;
-/// Bytes that come from a broker before anybody reads them. It keeps the rest until the client takes it.
+/// The HTTP/2 flow control window towards a broker. The broker buffers anything beyond it until the
+/// client reads.
 const WINDOW_BYTES: u32 = 64 << 10;
 
-/// An address gets no more places once it has this many times as many as are free: alone, four fifths of all.
+/// An IP address gets no more permits once it holds this multiple of the free permits. A single
+/// address can therefore use at most four fifths of the limit.
 const OWN_PER_FREE_MAX: usize = 4;
 
-/// How long the client waits.
+/// The gRPC header that contains the client's timeout.
 const TIMEOUT: &str = "grpc-timeout";
 
 pub(crate) struct Relay {
@@ -62,13 +64,13 @@ pub(crate) struct Relay {
     streams: Arc<Places>,
 }
 
-/// Places for calls under way, and which addresses have them.
+/// A concurrency limit that is shared fairly among IP addresses.
 struct Places {
     max: usize,
     taken: Mutex<ByOwner<Option<IpAddr>>>,
 }
 
-/// Dropping it makes room.
+/// A permit for one in-flight request, released on drop.
 struct Place {
     places: Arc<Places>,
     address: Option<IpAddr>,
@@ -79,7 +81,7 @@ impl Places {
         Arc::new(Self { max, taken: Mutex::default() })
     }
 
-    /// `None`: all are taken, or the rest is for other addresses.
+    /// Acquires a permit. Returns `None` if no permit is free or `address` has used up its share.
     fn take(self: &Arc<Self>, address: Option<IpAddr>) -> Option<Place> {
         let mut taken = self.taken.lock();
         if taken.of(&address) >= OWN_PER_FREE_MAX * (self.max - taken.bytes) {
@@ -96,7 +98,7 @@ impl Drop for Place {
     }
 }
 
-/// An answer in parts.
+/// The body of a server-streaming response.
 type Parts<T> = Pin<Box<dyn Stream<Item = Result<T, tonic::Status>> + Send>>;
 
 impl Default for Relay {
@@ -106,10 +108,12 @@ impl Default for Relay {
 }
 
 impl Relay {
-    /// Asks one broker after the other until one says yes; else returns what the last one said.
+    /// Forwards a unary request to each broker in order until one succeeds. Otherwise returns the
+    /// last broker's response.
     ///
     /// # Errors
-    /// No leader answers, or too many calls are under way; the text says which.
+    /// Returns `TooManyRequests` if too many requests are in flight, and `HaNotAvailable` if the
+    /// last broker tried does not respond.
     pub(crate) async fn ask<Req, Res, F, Fut>(
         &self,
         brokers: Vec<String>,
@@ -125,7 +129,7 @@ impl Relay {
         let address = request.extensions().get::<Caller>().map(|caller| caller.address.ip());
         let Some(_place) = self.places.take(address) else {
             let text = format!(
-                "too many relayed calls: the limit is {CALLS_MAX}, and less for one address"
+                "too many forwarded requests (limit {CALLS_MAX} in total, lower per IP address)"
             );
             return Err((Code::TooManyRequests, text));
         };
@@ -133,10 +137,11 @@ impl Relay {
         ask_in_turn(brokers, request, call, Some(status)).await
     }
 
-    /// Passes a call on whose answer comes in parts, to the first broker that takes it. The parts take room in `answers`.
+    /// Forwards a streaming request to the first broker that accepts it. The stream items count
+    /// against the response budget.
     ///
     /// # Errors
-    /// As [`Self::ask`].
+    /// Fails under the same conditions as [`Self::ask`].
     pub(crate) async fn stream<Req, Res, F, Fut>(
         &self,
         answers: &Answers,
@@ -153,7 +158,8 @@ impl Relay {
         let connection = request.extensions().get::<Caller>().map(|caller| caller.address);
         let Some(place) = self.streams.take(connection.map(|it| it.ip())) else {
             let text = format!(
-                "too many relayed receives, pulls and sessions: the limit is {STREAMS_MAX}, and less for one address"
+                "too many forwarded receive, pull and telemetry streams (limit {STREAMS_MAX} in \
+                 total, lower per IP address)"
             );
             return Err((Code::TooManyRequests, text));
         };
@@ -169,8 +175,8 @@ impl Relay {
     }
 }
 
-/// Makes a call at one broker after the other until one does what is asked, as `status` tells; without `status`, until one
-/// answers. Returns what the last one said.
+/// Tries each broker in order until one succeeds according to `status` or, without `status`, until
+/// one responds. Returns the result of the last attempt.
 async fn ask_in_turn<Req, Res, F, Fut>(
     brokers: Vec<String>,
     request: Request<Req>,
@@ -194,7 +200,7 @@ where
             Ok(answer) => Ok(answer.into_inner()),
             Err(error) => {
                 lost += usize::from(is_lost(&error));
-                let text = format!("{address} does not answer: {}", error.message());
+                let text = format!("{address} did not respond: {}", error.message());
                 Err((Code::HaNotAvailable, text))
             }
         };
@@ -207,7 +213,7 @@ where
     last
 }
 
-/// Parts of an answer, each of which counts until its client takes the next one.
+/// Wraps a stream so that each item counts against the budget until the client reads the next.
 fn counted<Res: Message + 'static>(
     parts: impl Stream<Item = Result<Res, tonic::Status>> + Send + 'static,
     held: Arc<Held>,
@@ -231,8 +237,8 @@ fn client(address: &str) -> Option<MessagingServiceClient<Channel>> {
     Some(MessagingServiceClient::new(channel).max_decoding_message_size(PART_BYTES_MAX))
 }
 
-/// Whether a broker took a call and did not answer. An error that a broker sends has no source, and a broker that cannot be
-/// reached has not seen the call.
+/// Returns whether a broker accepted the request but did not respond. An error sent by the broker
+/// has no source, and an unreachable broker never saw the request.
 fn is_lost(error: &tonic::Status) -> bool {
     let mut sources = std::iter::successors(error.source(), |&error| error.source());
     let is_unreachable = error.code() == tonic::Code::Unavailable
@@ -243,16 +249,18 @@ fn is_lost(error: &tonic::Status) -> bool {
     error.source().is_some() && !is_unreachable
 }
 
-/// Whether a broker did what was asked, or some of it: no other has the rest.
+/// Returns whether a broker executed the request, fully or in part. After a partial success, no
+/// other broker could execute the rest.
 fn is_done(status: &Status) -> bool {
     match status.code() {
-        // With another text it only stops the client: the message that is to be a dead letter is not there.
+        // `Ok` with another message only stops the client from retrying: this broker does not have
+        // the message to dead-letter.
         Code::Ok => status.message == "OK",
         code => code == Code::MultipleResults,
     }
 }
 
-/// The headers that say who asks, from which address, and how long the client waits.
+/// Returns the headers to forward: the client's identity, its address and its timeout.
 fn passed_on(metadata: &MetadataMap, client: Option<SocketAddr>) -> MetadataMap {
     let mut kept = MetadataMap::new();
     for key in metadata.keys() {
@@ -291,7 +299,7 @@ mod tests {
         for parts in &mut unread {
             taken += usize::from(parts.next().await.unwrap().is_ok());
         }
-        assert!((16..64).contains(&taken), "{taken} of 100 MiB were taken");
+        assert!((16..64).contains(&taken), "{taken} of 100 MiB were admitted");
         assert!(pull(2).next().await.unwrap().is_ok());
         drop(unread);
         assert!(pull(1).next().await.unwrap().is_ok());

@@ -1,247 +1,265 @@
-//! The numbers of requests and answers.
+//! Request and response codes of the remoting protocol.
+//!
+//! The two kinds of code overlap numerically. Each constant names its counterpart in RocketMQ's
+//! `RequestCode`, `ResponseCode` or `RemotingSysResponseCode` class.
 
-/// Stores a message.
+/// Sends a message (`RequestCode.SEND_MESSAGE`).
 pub const SEND_MESSAGE: i32 = 10;
-/// Reads a queue.
+/// Pulls messages from a queue (`RequestCode.PULL_MESSAGE`).
 pub const PULL_MESSAGE: i32 = 11;
-/// Finds messages by key or id.
+/// Finds messages by key or ID (`RequestCode.QUERY_MESSAGE`).
 pub const QUERY_MESSAGE: i32 = 12;
-/// How far a group is in a queue.
+/// Returns a group's committed offset in a queue (`RequestCode.QUERY_CONSUMER_OFFSET`).
 pub const QUERY_CONSUMER_OFFSET: i32 = 14;
-/// Notes that.
+/// Commits a group's offset in a queue (`RequestCode.UPDATE_CONSUMER_OFFSET`).
 pub const UPDATE_CONSUMER_OFFSET: i32 = 15;
-/// The first offset that was stored at a time or later.
+/// Returns the first offset stored at or after a timestamp
+/// (`RequestCode.SEARCH_OFFSET_BY_TIMESTAMP`).
 pub const SEARCH_OFFSET_BY_TIMESTAMP: i32 = 29;
-/// Where a queue ends.
+/// Returns the end offset of a queue (`RequestCode.GET_MAX_OFFSET`).
 pub const GET_MAX_OFFSET: i32 = 30;
-/// Where a queue begins.
+/// Returns the start offset of a queue (`RequestCode.GET_MIN_OFFSET`).
 pub const GET_MIN_OFFSET: i32 = 31;
-/// When the first message of a queue was stored.
+/// Returns the store time of a queue's first message (`RequestCode.GET_EARLIEST_MSG_STORETIME`).
 pub const GET_EARLIEST_MSG_STORETIME: i32 = 32;
-/// A message by its physical offset.
+/// Returns the message at a physical offset (`RequestCode.VIEW_MESSAGE_BY_ID`).
 pub const VIEW_MESSAGE_BY_ID: i32 = 33;
-/// A client says what it is.
+/// Registers a client with its groups and subscriptions (`RequestCode.HEART_BEAT`).
 pub const HEART_BEAT: i32 = 34;
-/// It ends a producer or a consumer.
+/// Unregisters one producer or consumer of a client (`RequestCode.UNREGISTER_CLIENT`).
 pub const UNREGISTER_CLIENT: i32 = 35;
-/// A consumer gives a message back.
+/// Sends a failed message back for a retry (`RequestCode.CONSUMER_SEND_MSG_BACK`).
 pub const CONSUMER_SEND_MSG_BACK: i32 = 36;
-/// How a transaction ended.
+/// Commits or rolls back a transaction (`RequestCode.END_TRANSACTION`).
 pub const END_TRANSACTION: i32 = 37;
-/// Who the members of a group are.
+/// Lists the client IDs of a consumer group (`RequestCode.GET_CONSUMER_LIST_BY_GROUP`).
 pub const GET_CONSUMER_LIST_BY_GROUP: i32 = 38;
-/// A consumer wants queues for itself.
+/// Locks queues for an orderly consumer (`RequestCode.LOCK_BATCH_MQ`).
 pub const LOCK_BATCH_MQ: i32 = 41;
-/// It gives them back.
+/// Releases queue locks (`RequestCode.UNLOCK_BATCH_MQ`).
 pub const UNLOCK_BATCH_MQ: i32 = 42;
-/// Whether a filter can be used.
+/// Validates a consumer's filter expression (`RequestCode.CHECK_CLIENT_CONFIG`).
 pub const CHECK_CLIENT_CONFIG: i32 = 46;
-/// The client reads a topic with another filter than the broker knows.
+/// The client's subscription is newer than the broker's copy
+/// (`ResponseCode.SUBSCRIPTION_NOT_LATEST`).
 pub const SUBSCRIPTION_NOT_LATEST: i32 = 25;
-/// Where a topic is.
+/// Returns the route of a topic (`RequestCode.GET_ROUTEINFO_BY_TOPIC`).
 pub const GET_ROUTEINFO_BY_TOPIC: i32 = 105;
-/// All brokers.
+/// Lists all clusters and brokers (`RequestCode.GET_BROKER_CLUSTER_INFO`).
 pub const GET_BROKER_CLUSTER_INFO: i32 = 106;
-/// [`SEND_MESSAGE`] with short names of fields.
+/// Sends a message, using one-letter field names (`RequestCode.SEND_MESSAGE_V2`).
 pub const SEND_MESSAGE_V2: i32 = 310;
-/// Stores several messages.
+/// Sends a batch of messages (`RequestCode.SEND_BATCH_MESSAGE`).
 pub const SEND_BATCH_MESSAGE: i32 = 320;
-/// Answers a request that was sent as a message.
+/// Sends the reply in request-reply messaging (`RequestCode.SEND_REPLY_MESSAGE`).
 pub const SEND_REPLY_MESSAGE: i32 = 324;
-/// [`SEND_REPLY_MESSAGE`] with short names of fields.
+/// Sends a reply, using one-letter field names (`RequestCode.SEND_REPLY_MESSAGE_V2`).
 pub const SEND_REPLY_MESSAGE_V2: i32 = 325;
-/// [`PULL_MESSAGE`] of a consumer that asks for messages.
+/// Pulls messages for a lite pull consumer (`RequestCode.LITE_PULL_MESSAGE`).
 pub const LITE_PULL_MESSAGE: i32 = 361;
-/// Takes a delayed message back.
+/// Cancels a delayed message before its delivery (`RequestCode.RECALL_MESSAGE`).
 pub const RECALL_MESSAGE: i32 = 370;
-/// A broker asks how a transaction ended.
+/// Queries a producer for the outcome of a transaction (`RequestCode.CHECK_TRANSACTION_STATE`).
 pub const CHECK_TRANSACTION_STATE: i32 = 39;
-/// A broker says that the members of a group have changed.
+/// Notifies a consumer that its group's membership changed
+/// (`RequestCode.NOTIFY_CONSUMER_IDS_CHANGED`).
 pub const NOTIFY_CONSUMER_IDS_CHANGED: i32 = 40;
-/// A broker brings the answer to a request.
+/// Delivers a reply to the requesting client (`RequestCode.PUSH_REPLY_MESSAGE_TO_CLIENT`).
 pub const PUSH_REPLY_MESSAGE_TO_CLIENT: i32 = 326;
 
-/// A topic is created, or changed.
+/// Creates or updates a topic (`RequestCode.UPDATE_AND_CREATE_TOPIC`).
 pub const UPDATE_AND_CREATE_TOPIC: i32 = 17;
-/// Settings of all topics.
+/// Returns the configuration of all topics (`RequestCode.GET_ALL_TOPIC_CONFIG`).
 pub const GET_ALL_TOPIC_CONFIG: i32 = 21;
-/// Changes the configuration of a broker.
+/// Updates a broker's configuration (`RequestCode.UPDATE_BROKER_CONFIG`).
 pub const UPDATE_BROKER_CONFIG: i32 = 25;
-/// The configuration of a broker.
+/// Returns a broker's configuration (`RequestCode.GET_BROKER_CONFIG`).
 pub const GET_BROKER_CONFIG: i32 = 26;
-/// Figures of a broker.
+/// Returns a broker's runtime statistics (`RequestCode.GET_BROKER_RUNTIME_INFO`).
 pub const GET_BROKER_RUNTIME_INFO: i32 = 28;
-/// A consumer group is created, or changed.
+/// Creates or updates a consumer group (`RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP`).
 pub const UPDATE_AND_CREATE_SUBSCRIPTION_GROUP: i32 = 200;
-/// Settings of all consumer groups.
+/// Returns the configuration of all consumer groups
+/// (`RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG`).
 pub const GET_ALL_SUBSCRIPTION_GROUP_CONFIG: i32 = 201;
-/// Offsets of a topic.
+/// Returns the offset range of each queue of a topic (`RequestCode.GET_TOPIC_STATS_INFO`).
 pub const GET_TOPIC_STATS_INFO: i32 = 202;
-/// Who consumes in a group.
+/// Lists the connected consumers of a group (`RequestCode.GET_CONSUMER_CONNECTION_LIST`).
 pub const GET_CONSUMER_CONNECTION_LIST: i32 = 203;
-/// Who produces in a group.
+/// Lists the connected producers of a group (`RequestCode.GET_PRODUCER_CONNECTION_LIST`).
 pub const GET_PRODUCER_CONNECTION_LIST: i32 = 204;
-/// Deletes a consumer group.
+/// Deletes a consumer group (`RequestCode.DELETE_SUBSCRIPTIONGROUP`).
 pub const DELETE_SUBSCRIPTION_GROUP: i32 = 207;
-/// How far a group is.
+/// Returns a consumer group's offsets and consume rate (`RequestCode.GET_CONSUME_STATS`).
 pub const GET_CONSUME_STATS: i32 = 208;
-/// Deletes a topic at a broker.
+/// Deletes a topic from a broker (`RequestCode.DELETE_TOPIC_IN_BROKER`).
 pub const DELETE_TOPIC_IN_BROKER: i32 = 215;
-/// Name servers forget a topic.
+/// Deletes a topic's route from a name server (`RequestCode.DELETE_TOPIC_IN_NAMESRV`).
 pub const DELETE_TOPIC_IN_NAME_SERVER: i32 = 216;
-/// A broker tells a consumer that its offsets were reset.
+/// Notifies a consumer that its offsets were reset (`RequestCode.RESET_CONSUMER_CLIENT_OFFSET`).
 pub const RESET_CONSUMER_CLIENT_OFFSET: i32 = 220;
-/// Resets the offsets of a group.
+/// Resets a consumer group's offsets (`RequestCode.INVOKE_BROKER_TO_RESET_OFFSET`).
 pub const INVOKE_BROKER_TO_RESET_OFFSET: i32 = 222;
-/// Which groups consume a topic.
+/// Lists the groups that consume a topic (`RequestCode.QUERY_TOPIC_CONSUME_BY_WHO`).
 pub const QUERY_TOPIC_CONSUME_BY_WHO: i32 = 300;
-/// What a consumer does right now.
+/// Returns the runtime state of a consumer (`RequestCode.GET_CONSUMER_RUNNING_INFO`).
 pub const GET_CONSUMER_RUNNING_INFO: i32 = 307;
-/// A consumer is to consume one message.
+/// Makes a consumer process one specific message (`RequestCode.CONSUME_MESSAGE_DIRECTLY`).
 pub const CONSUME_MESSAGE_DIRECTLY: i32 = 309;
-/// Messages of a minute, an hour and a day.
+/// Returns throughput over the last minute, hour and day (`RequestCode.VIEW_BROKER_STATS_DATA`).
 pub const VIEW_BROKER_STATS_DATA: i32 = 315;
-/// All producers, by group.
+/// Lists all producers by producer group (`RequestCode.GET_ALL_PRODUCER_INFO`).
 pub const GET_ALL_PRODUCER_INFO: i32 = 328;
-/// Which topics a group consumes.
+/// Lists the topics that a group consumes (`RequestCode.QUERY_TOPICS_BY_CONSUMER`).
 pub const QUERY_TOPICS_BY_CONSUMER: i32 = 343;
-/// Settings of one topic.
+/// Returns the configuration of one topic (`RequestCode.GET_TOPIC_CONFIG`).
 pub const GET_TOPIC_CONFIG: i32 = 351;
-/// Settings of one consumer group.
+/// Returns the configuration of one consumer group (`RequestCode.GET_SUBSCRIPTIONGROUP_CONFIG`).
 pub const GET_SUBSCRIPTION_GROUP_CONFIG: i32 = 352;
-/// A consumer asks which queues are its own.
+/// Returns the queues that the broker assigns to a consumer (`RequestCode.QUERY_ASSIGNMENT`).
 pub const QUERY_ASSIGNMENT: i32 = 400;
-/// Whether a group divides queues or is handed messages.
+/// Selects pull or pop mode for a consumer group (`RequestCode.SET_MESSAGE_REQUEST_MODE`).
 pub const SET_MESSAGE_REQUEST_MODE: i32 = 401;
-/// Sets a value that name servers keep for tools.
+/// Sets a value in a name server's key-value store (`RequestCode.PUT_KV_CONFIG`).
 pub const PUT_KV_CONFIG: i32 = 100;
-/// A value that name servers keep for tools.
+/// Returns a value from a name server's key-value store (`RequestCode.GET_KV_CONFIG`).
 pub const GET_KV_CONFIG: i32 = 101;
-/// Deletes a value that name servers keep for tools.
+/// Deletes a value from a name server's key-value store (`RequestCode.DELETE_KV_CONFIG`).
 pub const DELETE_KV_CONFIG: i32 = 102;
-/// All such values.
+/// Lists one namespace of a name server's key-value store (`RequestCode.GET_KVLIST_BY_NAMESPACE`).
 pub const GET_KV_LIST: i32 = 219;
 
-/// Creates a user.
+/// Creates a user (`RequestCode.AUTH_CREATE_USER`).
 pub const AUTH_CREATE_USER: i32 = 3001;
-/// Changes a user.
+/// Updates a user (`RequestCode.AUTH_UPDATE_USER`).
 pub const AUTH_UPDATE_USER: i32 = 3002;
-/// Deletes a user.
+/// Deletes a user (`RequestCode.AUTH_DELETE_USER`).
 pub const AUTH_DELETE_USER: i32 = 3003;
-/// One user.
+/// Returns one user (`RequestCode.AUTH_GET_USER`).
 pub const AUTH_GET_USER: i32 = 3004;
-/// All users.
+/// Lists all users (`RequestCode.AUTH_LIST_USER`).
 pub const AUTH_LIST_USER: i32 = 3005;
-/// Adds policies of a user.
+/// Adds ACL policies to a user (`RequestCode.AUTH_CREATE_ACL`).
 pub const AUTH_CREATE_ACL: i32 = 3006;
-/// Changes policies of a user.
+/// Updates a user's ACL policies (`RequestCode.AUTH_UPDATE_ACL`).
 pub const AUTH_UPDATE_ACL: i32 = 3007;
-/// Deletes policies of a user.
+/// Deletes a user's ACL policies (`RequestCode.AUTH_DELETE_ACL`).
 pub const AUTH_DELETE_ACL: i32 = 3008;
-/// The policies of one user.
+/// Returns a user's ACL policies (`RequestCode.AUTH_GET_ACL`).
 pub const AUTH_GET_ACL: i32 = 3009;
-/// The policies of all users.
+/// Lists the ACL policies of all users (`RequestCode.AUTH_LIST_ACL`).
 pub const AUTH_LIST_ACL: i32 = 3010;
 
-/// A consumer wants to be handed messages.
+/// Receives messages in pop mode (`RequestCode.POP_MESSAGE`).
 pub const POP_MESSAGE: i32 = 200_050;
-/// It has consumed one.
+/// Acknowledges a popped message (`RequestCode.ACK_MESSAGE`).
 pub const ACK_MESSAGE: i32 = 200_051;
-/// It wants one at another time.
+/// Changes the invisible time of a popped message (`RequestCode.CHANGE_MESSAGE_INVISIBLETIME`).
 pub const CHANGE_MESSAGE_INVISIBLETIME: i32 = 200_053;
-/// Topics of one cluster.
+/// Lists the topics of one cluster (`RequestCode.GET_TOPICS_BY_CLUSTER`).
 pub const GET_TOPICS_BY_CLUSTER: i32 = 224;
-/// Topics that the brokers made.
+/// Lists the system topics known to a name server (`RequestCode.GET_SYSTEM_TOPIC_LIST_FROM_NS`).
 pub const GET_SYSTEM_TOPIC_LIST_FROM_NS: i32 = 304;
-/// The same, as a broker has them.
+/// Lists the system topics of a broker (`RequestCode.GET_SYSTEM_TOPIC_LIST_FROM_BROKER`).
 pub const GET_SYSTEM_TOPIC_LIST_FROM_BROKER: i32 = 305;
-/// How far all groups are.
+/// Returns the offsets of all consumer groups (`RequestCode.GET_BROKER_CONSUME_STATS`).
 pub const GET_BROKER_CONSUME_STATS: i32 = 317;
-/// The configuration of a name server.
+/// Returns a name server's configuration (`RequestCode.GET_NAMESRV_CONFIG`).
 pub const GET_NAMESRV_CONFIG: i32 = 319;
 
-/// All is well.
+/// The request succeeded (`RemotingSysResponseCode.SUCCESS`).
 pub const SUCCESS: i32 = 0;
-/// Anything that has no number of its own.
+/// An error that has no specific code (`RemotingSysResponseCode.SYSTEM_ERROR`).
 pub const SYSTEM_ERROR: i32 = 1;
-/// There is no such request.
+/// The request code is not supported (`RemotingSysResponseCode.REQUEST_CODE_NOT_SUPPORTED`).
 pub const REQUEST_CODE_NOT_SUPPORTED: i32 = 3;
-/// The user may not do that, or is not known.
+/// Authentication or authorization failed (`ResponseCode.NO_PERMISSION`).
 pub const NO_PERMISSION: i32 = 16;
-/// A RocketMQ has stored the message, and did not write it to its disk in time.
+/// A RocketMQ broker stored the message, but its disk flush timed out
+/// (`ResponseCode.FLUSH_DISK_TIMEOUT`).
 pub const FLUSH_DISK_TIMEOUT: i32 = 10;
-/// The same, and no replica is there.
+/// A RocketMQ broker stored the message, but no replica is available
+/// (`ResponseCode.SLAVE_NOT_AVAILABLE`).
 pub const SLAVE_NOT_AVAILABLE: i32 = 11;
-/// The same, and no replica had it in time.
+/// A RocketMQ broker stored the message, but replication timed out
+/// (`ResponseCode.FLUSH_SLAVE_TIMEOUT`).
 pub const FLUSH_SLAVE_TIMEOUT: i32 = 12;
-/// The message cannot be taken.
+/// The message is invalid (`ResponseCode.MESSAGE_ILLEGAL`).
 pub const MESSAGE_ILLEGAL: i32 = 13;
-/// Clients of every version try again at another broker. The code for a busy one goes to the users of older ones.
+/// The broker is temporarily unavailable (`ResponseCode.SERVICE_NOT_AVAILABLE`).
+///
+/// Clients of every version retry on another broker. RaftMQ avoids `SYSTEM_BUSY`, which older
+/// clients pass to the application.
 pub const SERVICE_NOT_AVAILABLE: i32 = 14;
-/// There is no such topic.
+/// The topic does not exist (`ResponseCode.TOPIC_NOT_EXIST`).
 pub const TOPIC_NOT_EXIST: i32 = 17;
-/// No message arrived in time.
+/// No message arrived before the pull timed out (`ResponseCode.PULL_NOT_FOUND`).
 pub const PULL_NOT_FOUND: i32 = 19;
-/// Nothing passed the filter: continue at another offset.
+/// No message matched the filter, and the client should pull again at the returned offset
+/// (`ResponseCode.PULL_RETRY_IMMEDIATELY`).
 pub const PULL_RETRY_IMMEDIATELY: i32 = 20;
-/// The queue does not have the offset.
+/// The requested offset is outside the queue's range (`ResponseCode.PULL_OFFSET_MOVED`).
 pub const PULL_OFFSET_MOVED: i32 = 21;
-/// Nothing is known.
+/// The query has no result (`ResponseCode.QUERY_NOT_FOUND`).
 pub const QUERY_NOT_FOUND: i32 = 22;
-/// The filter cannot be used.
+/// The filter expression is invalid (`ResponseCode.SUBSCRIPTION_PARSE_FAILED`).
 pub const SUBSCRIPTION_PARSE_FAILED: i32 = 23;
-/// The filter is not known.
+/// The broker has no subscription for the group and topic (`ResponseCode.SUBSCRIPTION_NOT_EXIST`).
 pub const SUBSCRIPTION_NOT_EXIST: i32 = 24;
-/// No message came while a consumer waited to be handed some.
+/// No message arrived before the pop timed out (`ResponseCode.POLLING_TIMEOUT`).
 pub const POLLING_TIMEOUT: i32 = 210;
-/// No member of the group is connected.
+/// No member of the consumer group is connected (`ResponseCode.CONSUMER_NOT_ONLINE`).
 pub const CONSUMER_NOT_ONLINE: i32 = 206;
-/// There is no such consumer group.
+/// The consumer group does not exist (`ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST`).
 pub const SUBSCRIPTION_GROUP_NOT_EXIST: i32 = 26;
-/// All topics.
+/// Lists all topics known to a name server (`RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER`).
 pub const GET_ALL_TOPIC_LIST_FROM_NAMESERVER: i32 = 206;
 
-/// Why a request is refused that no server of RaftMQ answers, with what to do instead.
+/// Returns the error message for an unsupported request code, including the RaftMQ alternative if
+/// there is one.
 pub fn not_served(code: i32) -> String {
     let instead = match code {
-        // updateTopicList, updateSubGroupList
-        18 | 225 => "make them one by one: raftmq topic create, raftmq group create",
+        // UPDATE_AND_CREATE_TOPIC_LIST, UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST
+        18 | 225 => "create them individually with: raftmq topic create, raftmq group create",
         UPDATE_BROKER_CONFIG | 318 => {
-            "a server reads its configuration when it starts: change it there, and restart one after the other"
+            "servers read their configuration at startup: edit it and perform a rolling restart"
         }
-        // deleteExpiredCommitLog, cleanExpiredCQ, cleanUnusedTopic
+        // TRIGGER_DELETE_FILES, CLEAN_EXPIRED_CONSUMEQUEUE, CLEAN_UNUSED_TOPIC,
+        // DELETE_EXPIRED_COMMITLOG
         27 | 306 | 316 | 329 => {
-            "brokers delete old messages by themselves; how long a topic keeps them: raftmq topic update --retention"
+            "brokers delete expired messages automatically; set the retention period with: \
+             raftmq topic update --retention"
         }
-        // The access control of RocketMQ 4.
-        50..=54 | 353 => "say who may do what with: raftmq user create, raftmq policy create",
-        PUT_KV_CONFIG | DELETE_KV_CONFIG => "its name servers keep no values",
-        // wipeWritePerm, addWritePerm
-        205 | 327 => "before you stop a node: raftmq cluster drain-node",
-        // getConsumerStatus, exportPopRecord
-        223 | 303 | 345 | 200_056 => "see how far a group is with: raftmq group describe",
-        // cloneGroupOffset
-        314 => "set the offsets of the other group with: raftmq group reset-offset",
-        // checkRocksdbCqWriteProgress, rocksDBConfigToJson
-        354 | 355 => "see whether all nodes are well with: raftmq doctor",
-        // updateStaticTopic, remappingStaticTopic
+        // The ACL requests of RocketMQ 4, and UPDATE_AND_GET_GROUP_FORBIDDEN
+        50..=54 | 353 => "manage access control with: raftmq user create, raftmq policy create",
+        PUT_KV_CONFIG | DELETE_KV_CONFIG => "its name servers have no key-value store",
+        // WIPE_WRITE_PERM_OF_BROKER, ADD_WRITE_PERM_OF_BROKER
+        205 | 327 => "drain a node before stopping it with: raftmq cluster drain-node",
+        // INVOKE_BROKER_TO_GET_CONSUMER_STATUS, QUERY_CONSUME_TIME_SPAN,
+        // QUERY_SUBSCRIPTION_BY_CONSUMER, POP_ROLLBACK
+        223 | 303 | 345 | 200_056 => "show a consumer group's progress with: raftmq group describe",
+        // CLONE_GROUP_OFFSET
+        314 => "set the offsets of the target group with: raftmq group reset-offset",
+        // CHECK_ROCKSDB_CQ_WRITE_PROGRESS, EXPORT_ROCKSDB_CONFIG_TO_JSON
+        354 | 355 => "check the health of all nodes with: raftmq doctor",
+        // UPDATE_AND_CREATE_STATIC_TOPIC
         513 => "add queues to a topic with: raftmq topic update --queues",
-        // queryCq
-        321 => "see what is in a queue with: raftmq message peek",
-        // resumeCheckHalfMessage
-        323 => "see transactions that are not decided with: raftmq transaction list",
-        // What is about RocketMQ's own replication.
-        900..=1100 => "nodes replicate with Raft; see how they are with: raftmq cluster status",
-        // Those about consumers that read old messages.
-        2001..=2004 => "limit how fast a group reads with: raftmq group update --receive-rate",
+        // QUERY_CONSUME_QUEUE
+        321 => "inspect the messages of a queue with: raftmq message peek",
+        // RESUME_CHECK_HALF_MESSAGE
+        323 => "list pending transactions with: raftmq transaction list",
+        // The replication (HA) and controller requests of RocketMQ
+        900..=1100 => "nodes replicate with Raft; show their status with: raftmq cluster status",
+        // Flow control for consumers that read cold data
+        2001..=2004 => "limit a group's receive rate with: raftmq group update --receive-rate",
         _ => {
             return format!(
-                "request code {code} is not supported; some are for name servers only, and others for brokers: check the \
-                 address"
+                "request code {code} is not supported; brokers and name servers handle different \
+                 requests, so check the address"
             );
         }
     };
-    format!("RaftMQ does not have this request; {instead}")
+    format!("RaftMQ does not support this request; {instead}")
 }
 
 #[cfg(test)]
@@ -250,12 +268,14 @@ mod tests {
 
     #[test]
     fn what_is_not_served_is_refused_with_the_command_that_does_the_same() {
-        // getConsumerStatus, wipeWritePerm, cloneGroupOffset, rocksDBConfigToJson, updateStaticTopic; then one of
-        // RocketMQ's replication and one of its controller
+        // The `mqadmin` commands getConsumerStatus, wipeWritePerm, cloneGroupOffset,
+        // rocksDBConfigToJson and updateStaticTopic, followed by an HA request and a controller
+        // request.
         for code in [223, 205, 314, 355, 513, 907, 1002] {
             assert!(not_served(code).contains("raftmq "), "{}", not_served(code));
         }
-        // topicList -n BROKER, brokerStatus -b NAME_SERVER
+        // Requests sent to the wrong kind of server: `topicList -n BROKER` and
+        // `brokerStatus -b NAME_SERVER`.
         for code in [GET_ALL_TOPIC_LIST_FROM_NAMESERVER, GET_BROKER_RUNTIME_INFO] {
             assert!(not_served(code).contains("address"), "{}", not_served(code));
         }

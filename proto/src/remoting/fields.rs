@@ -1,32 +1,33 @@
-//! The named texts of a header.
+//! The `extFields` map of a remoting header (`RemotingCommand` in RocketMQ).
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::fmt::Display;
 use std::fmt::Write;
 
-/// Bytes and number of fields that a send usually stays below.
+/// The initial buffer capacity in bytes, which is enough for a typical send request.
 const USUAL_BYTES: usize = 256;
 const USUAL_COUNT: usize = 16;
 
-/// Names and values.
+/// The string-to-string map of a remoting header (`RemotingCommand.extFields` in RocketMQ).
 ///
-/// They share one buffer: a send has a dozen, and a map of strings cost more than storing its message.
+/// All names and values share one buffer. A send request has a dozen fields, and allocating a map
+/// of strings for them was more expensive than storing the message.
 #[derive(Clone, Default)]
 pub struct Fields {
     text: String,
-    /// For each field: where in `text` its name begins, where its value begins, and where that ends.
+    /// The byte offsets of each field in `text`: name start, value start and value end.
     bounds: Vec<[usize; 3]>,
 }
 
 impl Fields {
-    /// The value of a field.
+    /// Returns the value of a field, or `None` if the field is absent.
     pub fn get(&self, name: &str) -> Option<&str> {
         let [_, value, end] = self.bounds[self.position(name)?];
         Some(&self.text[value..end])
     }
 
-    /// Adds a field, or replaces it.
+    /// Sets a field, replacing any previous value.
     pub fn set(&mut self, name: &str, value: impl Display) {
         if let Some(earlier) = self.position(name) {
             self.bounds.remove(earlier);
@@ -37,30 +38,30 @@ impl Fields {
         }
         let begin = self.text.len();
         self.text.push_str(name);
-        // Writing to a text does not fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(self.text, "{value}");
         self.bounds.push([begin, begin + name.len(), self.text.len()]);
     }
 
-    /// Bytes of all names and values.
+    /// Returns the total size of all names and values in bytes, including replaced values.
     pub fn bytes(&self) -> usize {
         self.text.len()
     }
 
-    /// All fields by name.
+    /// Returns all fields, sorted by name.
     pub fn sorted(&self) -> BTreeMap<&str, &str> {
         self.iter().collect()
     }
 
     fn position(&self, name: &str) -> Option<usize> {
         self.bounds.iter().position(|&[begin, value, _]| {
-            // Not `==`, which calls the C library for names of one letter.
+            // Comparing with `==` would call into the C library even for one-letter names.
             value - begin == name.len()
                 && self.text.as_bytes()[begin..value].iter().eq(name.as_bytes())
         })
     }
 
-    /// All fields in the order in which they were set.
+    /// Iterates over the fields in insertion order.
     pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (&str, &str)> {
         let texts =
             |&[name, value, end]: &[usize; 3]| (&self.text[name..value], &self.text[value..end]);
@@ -84,7 +85,8 @@ impl fmt::Debug for Fields {
 mod tests {
     use super::*;
 
-    /// Otherwise a signature could cover one value while the broker uses the other.
+    /// A duplicate field must not let the signature cover one value while the broker uses the
+    /// other.
     #[test]
     fn the_later_of_two_values_counts_everywhere() {
         let mut fields = Fields::default();

@@ -1,7 +1,19 @@
-//! The two forms of a header.
+//! The JSON and binary serializations of a remoting header.
 //!
-//! Binary: code (2), language (1), version (2), opaque (4), flag (4), length of the remark (4) and the remark, length of
-//! the fields (4) and for each the length of its name (2), the name, the length of its value (4), the value.
+//! The JSON format mirrors `RemotingSerializable` in RocketMQ. The binary format mirrors
+//! `RocketMQSerializable` and is big-endian:
+//!
+//! | bytes | content |
+//! |---|---|
+//! | 2 | code |
+//! | 1 | language |
+//! | 2 | version |
+//! | 4 | opaque |
+//! | 4 | flag |
+//! | 4 + n | remark length and remark |
+//! | 4 + n | total length of the fields, and the fields |
+//!
+//! Each field consists of a 2-byte name length, the name, a 4-byte value length and the value.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -23,16 +35,18 @@ use super::Form;
 use super::Frame;
 use super::FrameError;
 
-/// Bytes that the header of a send or its answer usually stays below.
+/// The initial buffer capacity in bytes, which is enough for the header of a typical send or its
+/// response.
 const USUAL_BYTES: usize = 512;
 
-/// Languages by their number in binary headers.
+/// The language names, indexed by their code in binary headers (`LanguageCode` in RocketMQ).
 const LANGUAGES: [&str; 14] = [
     "JAVA", "CPP", "DOTNET", "PYTHON", "DELPHI", "ERLANG", "RUBY", "OTHER", "HTTP", "GO", "PHP",
     "OMS", "RUST", "NODE_JS",
 ];
 
-/// Borrows what it writes, and owns what it reads.
+/// The JSON representation of a `RemotingCommand` header. It is generic so that it can borrow when
+/// serializing and own when deserializing.
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Json<Text, Map> {
@@ -53,14 +67,15 @@ struct Json<Text, Map> {
     form: &'static str,
 }
 
-/// A name, which is borrowed unless it has an escape.
+/// A field name, which is borrowed from the input unless it contains an escape sequence.
 #[derive(Deserialize)]
 struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
 
-/// Reads the fields of a header.
+/// A serde visitor for the `extFields` map.
 struct AllFields;
 
-/// Reads the value of one field, and adds that. Some clients send numbers and booleans as such; null is no value.
+/// A serde visitor that inserts one value into the map under the given name. It converts the
+/// numbers and booleans that some clients send to strings, and skips `null`.
 struct OneField<'a>(&'a mut Fields, &'a str);
 
 impl Serialize for Fields {
@@ -111,7 +126,7 @@ impl Visitor<'_> for OneField<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a text, a number or a boolean")
+        f.write_str("a string, a number or a boolean")
     }
 
     fn visit_str<E>(self, value: &str) -> Result<(), E> {
@@ -127,7 +142,7 @@ impl Visitor<'_> for OneField<'_> {
     }
 
     fn visit_f64<E>(self, value: f64) -> Result<(), E> {
-        // With an exponent: without one, `5e-324` would take 326 bytes.
+        // `Debug` uses exponent notation. With `Display`, `5e-324` would take 326 bytes.
         self.set(format_args!("{value:?}"))
     }
 
@@ -152,7 +167,7 @@ pub(super) fn to_json(frame: &Frame) -> Vec<u8> {
         form: "JSON",
     };
     let mut header = Vec::with_capacity(USUAL_BYTES);
-    // Texts and numbers always are JSON.
+    // Serializing strings and numbers into a `Vec` cannot fail.
     let _ = serde_json::to_writer(&mut header, &json);
     header
 }
@@ -195,8 +210,8 @@ pub(super) fn to_binary(frame: &Frame) -> Vec<u8> {
 }
 
 pub(super) fn from_binary(mut header: Bytes) -> Result<Frame, FrameError> {
-    let short = |_| FrameError("the header ends too early".to_owned());
-    // The code of some requests does not fit, and is not sent in this form.
+    let short = |_| FrameError("truncated header".to_owned());
+    // Request codes that exceed 16 bits are never sent in a binary header.
     let code = header.try_get_i16().map_err(short)?.into();
     let language = LANGUAGES.get(usize::from(header.try_get_u8().map_err(short)?));
     let version = header.try_get_i16().map_err(short)?.into();
@@ -221,12 +236,12 @@ pub(super) fn from_binary(mut header: Bytes) -> Result<Frame, FrameError> {
 }
 
 fn too_many_fields() -> String {
-    format!("a header with more than {FIELDS_MAX} fields")
+    format!("header has more than {FIELDS_MAX} fields")
 }
 
-/// Bytes after their length, which has 2 or 4 bytes.
+/// Splits off a length-prefixed byte string. The prefix has `length_bytes` bytes, either 2 or 4.
 fn take(bytes: &mut Bytes, length_bytes: usize) -> Result<Bytes, FrameError> {
-    let short = || FrameError("the header ends too early".to_owned());
+    let short = || FrameError("truncated header".to_owned());
     if bytes.len() < length_bytes {
         return Err(short());
     }
@@ -239,5 +254,5 @@ fn take(bytes: &mut Bytes, length_bytes: usize) -> Result<Bytes, FrameError> {
 
 fn take_text(bytes: &mut Bytes, length_bytes: usize) -> Result<String, FrameError> {
     String::from_utf8(take(bytes, length_bytes)?.into())
-        .map_err(|_| FrameError("a text in the header is not UTF-8".to_owned()))
+        .map_err(|_| FrameError("header contains invalid UTF-8".to_owned()))
 }

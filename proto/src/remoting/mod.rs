@@ -1,14 +1,23 @@
-//! The remoting protocol of RocketMQ 4: frames with a code, a few text fields and a body.
+//! Codecs for the remoting protocol, the TCP protocol of RocketMQ 4 clients and the RocketMQ admin
+//! tools.
 //!
-//! | bytes | what |
+//! Every request and response is a [`Frame`] with a numeric code, a map of string fields and a
+//! body:
+//!
+//! | bytes | content |
 //! |---|---|
-//! | 4 | length of all that follows, big endian |
-//! | 1 | form of the header: 0 JSON, 1 binary |
-//! | 3 | length of the header, big endian |
+//! | 4 | length of the rest of the frame, big-endian |
+//! | 1 | header serialization: 0 for JSON, 1 for binary |
+//! | 3 | header length, big-endian |
 //! | … | header |
 //! | … | body |
 //!
-//! Not here: what a code means to a server (`broker`, `namesrv`), and connections.
+//! Both peers can send requests on a connection. A response repeats the `opaque` ID of its request
+//! and uses the same header serialization.
+//!
+//! [`codes`] lists the request and response codes. [`record`] and [`properties`] encode messages,
+//! and [`route`] encodes topic routes. The broker and the name server manage the connections and
+//! handle the requests.
 
 pub mod codes;
 mod fields;
@@ -28,50 +37,54 @@ use bytes::BytesMut;
 pub use self::fields::Fields;
 pub use self::stream::read_frame;
 
-/// Bytes of a frame after its length: what clients accept themselves.
+/// The maximum size of a frame in bytes, excluding the length prefix. RocketMQ clients apply the
+/// same limit.
 pub const FRAME_BYTES_MAX: usize = 16 << 20;
 
-/// Bytes of a header. The largest field is the properties of a message, of up to 32 KiB.
+/// The maximum size of a header in bytes. The largest field holds the message properties, up to 32
+/// KiB.
 const HEADER_BYTES_MAX: usize = 256 << 10;
-/// Fields of a header: requests have some twenty, and each lookup goes through all.
+/// The maximum number of header fields. Requests have about twenty, and each lookup is a linear
+/// scan.
 const FIELDS_MAX: usize = 256;
 
-/// Bytes of the reason why a request was refused. Some quote a text of the client, which would get it back whether it reads
-/// its answers or not.
+/// The maximum length of a response's remark in bytes. Some remarks quote client input, which stays
+/// in memory if the client does not read its responses.
 const REMARK_BYTES_MAX: usize = 1 << 10;
 
-/// Set in the flag of a response.
+/// The flag that marks a response (bit `RemotingCommand.RPC_TYPE` in RocketMQ).
 const RESPONSE: i32 = 1;
-/// Set in the flag of a request that wants none.
+/// The flag that marks a one-way request (bit `RemotingCommand.RPC_ONEWAY` in RocketMQ).
 const ONE_WAY: i32 = 2;
-/// What servers answer as their version, an index into the releases of RocketMQ: 5.3.0. Clients refuse SQL filters
-/// below 4.1.0.
+/// The version that RaftMQ servers report: the `MQVersion` ordinal of RocketMQ 5.3.0. Clients
+/// reject SQL filters if the server is older than 4.1.0.
 const SERVER_VERSION: i32 = 473;
-/// The first release that reads standard JSON in routes: 4.9.4.
+/// The `MQVersion` ordinal of RocketMQ 4.9.4, the first release that accepts standard JSON in
+/// routes.
 const STANDARD_JSON_VERSION: i32 = 401;
 
-/// A request or a response.
+/// A remoting request or response (`RemotingCommand` in RocketMQ).
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Frame {
-    /// What is asked for, or how it went.
+    /// The request code or response code, as listed in [`codes`].
     pub code: i32,
-    /// Of the sender, such as `JAVA`.
+    /// The sender's language, such as `JAVA` (`LanguageCode` in RocketMQ).
     pub language: String,
-    /// Of the sender: an index into the releases of RocketMQ.
+    /// The sender's RocketMQ release, as an `MQVersion` ordinal.
     pub version: i32,
-    /// Chosen by the caller, and the same in the response.
+    /// The correlation ID. The requester chooses it, and the response repeats it.
     pub opaque: i32,
     flag: i32,
-    /// For people.
+    /// A human-readable message, usually the reason for an error.
     pub remark: String,
-    /// Everything else.
+    /// The header fields that are specific to the request code.
     pub fields: Fields,
-    /// Often JSON, or messages.
+    /// The payload, typically JSON or encoded messages.
     pub body: Bytes,
     form: Form,
 }
 
-/// How a header is written.
+/// The serialization of a header (`SerializeType` in RocketMQ).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Form {
     #[default]
@@ -79,26 +92,26 @@ enum Form {
     Binary,
 }
 
-/// Why bytes are no frame.
+/// The error returned when bytes are not a valid remoting frame.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a frame of the remoting protocol: {0}")]
+#[error("invalid remoting frame: {0}")]
 pub struct FrameError(String);
 
 impl Frame {
-    /// A request, as servers send it to clients.
+    /// Creates a request with a JSON header and the server's version.
     pub fn request(code: i32) -> Self {
         Self { code, version: SERVER_VERSION, language: "OTHER".to_owned(), ..Self::default() }
     }
 
-    /// The response to this request.
+    /// Creates an empty response to this request.
     pub fn response(&self, code: i32) -> Self {
         Self { opaque: self.opaque, flag: RESPONSE, form: self.form, ..Self::request(code) }
     }
 
-    /// The response to this request when it is refused, with the reason, or the beginning of a long one.
+    /// Creates a response to this request with a remark, which is truncated to 1 KiB.
     pub fn refusal(&self, code: i32, mut remark: String) -> Self {
         remark.truncate(remark.floor_char_boundary(REMARK_BYTES_MAX));
-        // It may wait for long until the client reads it.
+        // The response may stay queued for a long time if the client reads slowly.
         remark.shrink_to_fit();
         Self { remark, ..self.response(code) }
     }
@@ -108,58 +121,63 @@ impl Frame {
         Self { body: body.into(), ..self }
     }
 
-    /// Whether it answers a request of the receiver.
+    /// Returns whether the frame is a response.
     pub fn is_response(&self) -> bool {
         self.flag & RESPONSE != 0
     }
 
-    /// Whether the sender wants no response.
+    /// Returns whether the frame is a one-way request, which gets no response.
     pub fn is_one_way(&self) -> bool {
         self.flag & ONE_WAY != 0
     }
 
-    /// Wants no response.
+    /// Marks the request as one-way.
     pub fn one_way(mut self) -> Self {
         self.flag |= ONE_WAY;
         self
     }
 
-    /// Adds a field.
+    /// Sets a header field, replacing any previous value.
     pub fn with(mut self, name: &str, value: impl Display) -> Self {
         self.fields.set(name, value);
         self
     }
 
-    /// A field, or an empty text.
+    /// Returns the value of a header field, or an empty string if the field is absent.
     pub fn text(&self, name: &str) -> &str {
         self.fields.get(name).unwrap_or_default()
     }
 
-    /// A field that is a number. `None`: it is absent, or no number.
+    /// Returns a header field as an integer, or `None` if it is absent or not an integer.
     pub fn number(&self, name: &str) -> Option<i64> {
         self.text(name).parse().ok()
     }
 
-    /// Whether a field says `true`.
+    /// Returns whether a header field has the value `true`.
     pub fn is(&self, name: &str) -> bool {
         self.text(name) == "true"
     }
 
-    /// Why the request cannot be served, if it has a namespace beside the names of its topics and groups: without it they
-    /// would mean those of others. Newer Java clients can send it.
+    /// Returns an error message if the request has a separate namespace field
+    /// (`RpcRequestHeader.ns` in RocketMQ), which newer Java clients can send.
+    ///
+    /// The field is unsupported, and ignoring it would address the topics and groups of another
+    /// namespace.
     pub fn foreign_namespace(&self) -> Option<String> {
         let namespace = Some(self.text("ns")).filter(|namespace| !namespace.is_empty())?;
         Some(format!(
-            "setNamespaceV2(\"{namespace}\") is not supported: use setNamespace, which makes the namespace a part of each name"
+            "setNamespaceV2(\"{namespace}\") is not supported: use setNamespace, which adds the \
+             namespace to each name"
         ))
     }
 
-    /// Whether the sender reads JSON in which every key is a text.
+    /// Returns whether the sender accepts standard JSON. Older clients expect the unquoted integer
+    /// keys of Fastjson.
     pub fn reads_standard_json(&self) -> bool {
         self.is("acceptStandardJsonOnly") || self.version >= STANDARD_JSON_VERSION
     }
 
-    /// The frame with its length before it.
+    /// Encodes the frame, including its length prefix.
     pub fn encode(&self) -> Bytes {
         let header = match self.form {
             Form::Json => header::to_json(self),
@@ -173,29 +191,30 @@ impl Frame {
         bytes.freeze()
     }
 
-    /// A frame without its length.
+    /// Decodes a frame whose length prefix has already been removed.
     ///
     /// # Errors
-    /// The bytes are no frame.
+    /// Returns [`FrameError`] if the header is truncated, malformed or too large, or uses an
+    /// unknown serialization.
     pub fn decode(mut bytes: Bytes) -> Result<Self, FrameError> {
         if bytes.len() < 4 {
-            return Err(FrameError(format!("{} bytes", bytes.len())));
+            return Err(FrameError(format!("too short ({} bytes)", bytes.len())));
         }
         let mark = bytes.get_u32();
         let (form, length) = (mark >> 24, (mark & 0xff_ffff) as usize);
         if length > HEADER_BYTES_MAX {
-            let text = format!("a header of {length} bytes; at most {HEADER_BYTES_MAX} are read");
+            let text = format!("header has {length} bytes; at most {HEADER_BYTES_MAX} are allowed");
             return Err(FrameError(text));
         }
         if length > bytes.len() {
-            let text = format!("a header of {length} bytes in a frame of {}", bytes.len());
+            let text = format!("header length {length} exceeds the {} bytes left", bytes.len());
             return Err(FrameError(text));
         }
         let header = bytes.split_to(length);
         let mut frame = match form {
             0 => header::from_json(&header)?,
             1 => header::from_binary(header)?,
-            _ => return Err(FrameError(format!("a header of form {form}"))),
+            _ => return Err(FrameError(format!("unknown header serialization {form}"))),
         };
         frame.body = bytes;
         Ok(frame)
@@ -209,7 +228,8 @@ mod tests {
 
     use super::*;
 
-    /// Valid bytes, of which a few are others. Arbitrary ones are refused at the first length.
+    /// Corrupts one to three bytes of a valid encoding. Fully random input would be rejected at the
+    /// first length field.
     pub(super) fn damaged(valid: Bytes) -> impl Strategy<Value = Bytes> {
         let changes = proptest::collection::vec((any::<Index>(), any::<u8>()), 1..4);
         changes.prop_map(move |changes| {
@@ -219,7 +239,7 @@ mod tests {
         })
     }
 
-    /// Without its length.
+    /// Encodes a sample request without its length prefix.
     fn encoded(form: Form) -> Bytes {
         let request = Frame { form, remark: "r".to_owned(), ..Frame::request(105) };
         request.with("topic", "t").with("queueId", 1).encode().slice(4..)

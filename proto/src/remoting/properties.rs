@@ -1,17 +1,19 @@
-//! The properties of a message as one text: name, `\x01`, value, `\x02`, again and again.
+//! The string encoding of message properties: a sequence of `name`, `\x01`, `value`, `\x02`.
 
 use std::collections::BTreeMap;
 
 const NAME_END: char = '\u{1}';
 const VALUE_END: char = '\u{2}';
 
-/// Properties in a text; what has no name or no value is left out, as clients do.
+/// Parses encoded properties (`MessageDecoder.string2messageProperties` in RocketMQ). Like the
+/// clients, it skips entries that have no name separator.
 pub fn parse(text: &str) -> BTreeMap<String, String> {
     let properties = text.split(VALUE_END).filter_map(|property| property.split_once(NAME_END));
     properties.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
-/// The text of properties, of which none holds one of the two separators.
+/// Encodes properties (`MessageDecoder.messageProperties2String` in RocketMQ). The format has no
+/// escaping, so names and values must not contain either separator.
 pub fn to_text<'a>(properties: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
     let mut text = String::new();
     for (name, value) in properties {

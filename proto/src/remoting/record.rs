@@ -1,4 +1,5 @@
-//! Messages as bytes: as consumers get them, and in a request with several.
+//! The binary message formats of the remoting protocol: the records that consumers receive, and the
+//! body of a batch send (`MessageDecoder` in RocketMQ).
 
 use std::net::IpAddr;
 use std::net::Ipv4Addr;
@@ -8,49 +9,52 @@ use bytes::Buf;
 use bytes::BufMut;
 use bytes::Bytes;
 
-/// Begins a record whose topic has at most 255 bytes.
+/// The magic number of a record with a 1-byte topic length (`MessageDecoder.MESSAGE_MAGIC_CODE`).
 const MAGIC: i32 = -626_843_481;
-/// The same, when the length of the topic has two bytes.
+/// The magic number of a record with a 2-byte topic length
+/// (`MessageDecoder.MESSAGE_MAGIC_CODE_V2`).
 const MAGIC_LONG_TOPIC: i32 = -626_843_477;
-/// In the system flag: the address is one of IPv6.
+/// The system flag for an IPv6 born host (`MessageSysFlag.BORNHOST_V6_FLAG`).
 const BORN_HOST_V6: i32 = 0x10;
+/// The system flag for an IPv6 store host (`MessageSysFlag.STOREHOSTADDRESS_V6_FLAG`).
 const STORE_HOST_V6: i32 = 0x20;
 
-/// A message as consumers read it.
+/// A message in the format that consumers receive (`MessageExt` in RocketMQ).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// In the numbers of the client.
+    /// The queue ID within the broker name.
     pub queue_id: i32,
-    /// Chosen by the producer.
+    /// An application-defined flag, set by the producer.
     pub flag: i32,
-    /// Its place in the queue.
+    /// The offset of the message in its queue.
     pub queue_offset: i64,
-    /// Names it when the client speaks of it later.
+    /// The number by which the client refers to the message in later requests. In RocketMQ, it is
+    /// the commit log offset.
     pub physical_offset: i64,
-    /// Whether and how the body is compressed, and what part it has in a transaction.
+    /// The compression and transaction bits (`MessageSysFlag` in RocketMQ).
     pub system_flag: i32,
-    /// By the producer's clock, in milliseconds since 1970.
+    /// The creation time by the producer's clock, as Unix time in milliseconds.
     pub born_ms: i64,
-    /// Address of the producer.
+    /// The address of the producer.
     pub born_host: SocketAddr,
-    /// In milliseconds since 1970.
+    /// The store time, as Unix time in milliseconds.
     pub stored_ms: i64,
-    /// Address of a broker.
+    /// The address of a broker that can serve the message.
     pub store_host: SocketAddr,
-    /// How often it was tried before.
+    /// The number of previous delivery attempts.
     pub reconsume_times: i32,
-    /// Of a half message that its producer is asked about.
+    /// The prepared transaction offset of a half message in a transaction check.
     pub prepared_offset: i64,
-    /// The body.
+    /// The message body, compressed if `system_flag` indicates so.
     pub body: Bytes,
-    /// At most 255 bytes.
+    /// The topic name, at most 255 bytes.
     pub topic: String,
-    /// See [`super::properties`]. At most 32,767 bytes.
+    /// The properties in the encoding of [`super::properties`], at most 32,767 bytes.
     pub properties: String,
 }
 
 impl Record {
-    /// Adds the record to `bytes`.
+    /// Appends the encoded record to `bytes` (`MessageDecoder.encode` in RocketMQ).
     pub fn encode(&self, bytes: &mut Vec<u8>) {
         let start = bytes.len();
         let flag_of =
@@ -58,7 +62,7 @@ impl Record {
         let system_flag = self.system_flag
             | flag_of(self.born_host, BORN_HOST_V6)
             | flag_of(self.store_host, STORE_HOST_V6);
-        // Its size is known at the end.
+        // This is a placeholder for the total size, which is filled in at the end.
         bytes.put_i32(0);
         bytes.put_i32(MAGIC);
         bytes.put_u32(crc32fast::hash(&self.body) & 0x7fff_ffff);
@@ -83,7 +87,8 @@ impl Record {
         bytes[start..start + 4].copy_from_slice(&size.to_be_bytes());
     }
 
-    /// The records in the answer to a pull. `None`: it holds something else.
+    /// Decodes the records in the body of a pull response (`MessageDecoder.decodes` in RocketMQ).
+    /// Returns `None` if the body is malformed.
     pub fn decode_all(mut bytes: Bytes) -> Option<Vec<Self>> {
         let mut records = Vec::new();
         while !bytes.is_empty() {
@@ -93,7 +98,7 @@ impl Record {
         Some(records)
     }
 
-    /// Without its size.
+    /// Decodes one record whose size prefix has already been removed.
     fn decode(mut bytes: Bytes) -> Option<Self> {
         let magic = bytes.try_get_i32().ok()?;
         let _checksum = bytes.try_get_u32().ok()?;
@@ -148,7 +153,8 @@ fn get_host(bytes: &mut Bytes, is_v6: bool) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, bytes.try_get_i32().ok()? as u16))
 }
 
-/// A port for both families shows an address of IPv4 as one of IPv6. Java clients would make a wrong id of it.
+/// Appends an address in canonical form. A dual-stack socket reports IPv4 peers as IPv4-mapped IPv6
+/// addresses, from which Java clients would build a wrong message ID.
 fn put_host(bytes: &mut Vec<u8>, host: SocketAddr) {
     match host.ip().to_canonical() {
         IpAddr::V4(ip) => bytes.put_slice(&ip.octets()),
@@ -157,12 +163,13 @@ fn put_host(bytes: &mut Vec<u8>, host: SocketAddr) {
     bytes.put_i32(host.port().into());
 }
 
-/// `host:port` as an address. A name, or nothing, is one that nobody has.
+/// Parses `ip:port`. Returns `0.0.0.0:0` for a host name or an empty string.
 pub fn host(text: &str) -> SocketAddr {
     text.parse().unwrap_or(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)))
 }
 
-/// The id of a message that names where it lies: the address of a broker, and the physical offset.
+/// Returns the offset message ID, which is the hex encoding of a broker address and a physical
+/// offset (`MessageDecoder.createMessageId` in RocketMQ).
 pub fn offset_id(host: SocketAddr, physical_offset: i64) -> String {
     let mut bytes = Vec::with_capacity(32);
     put_host(&mut bytes, host);
@@ -170,26 +177,26 @@ pub fn offset_id(host: SocketAddr, physical_offset: i64) -> String {
     hex::encode_upper(bytes)
 }
 
-/// Fewest bytes of a message in a request with several.
+/// The encoded size of an empty message in a batch, in bytes.
 const BATCHED_BYTES_MIN: usize = 22;
 
-/// A message in a request with several.
+/// One message in the body of a batch send (`MessageDecoder.encodeMessage` in RocketMQ).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batched {
-    /// Chosen by the producer.
+    /// An application-defined flag, set by the producer.
     pub flag: i32,
-    /// The body.
+    /// The message body.
     pub body: Bytes,
-    /// See [`super::properties`].
+    /// The properties in the encoding of [`super::properties`].
     pub properties: String,
 }
 
-/// The body of a request with these messages.
+/// Encodes the body of a batch send (`MessageDecoder.encodeMessages` in RocketMQ).
 pub fn encode_batch(messages: &[Batched]) -> Bytes {
     let mut bytes = Vec::new();
     for Batched { flag, body, properties } in messages {
         bytes.put_u32((BATCHED_BYTES_MIN + body.len() + properties.len()) as u32);
-        // The mark of a record, and a checksum, which clients leave empty.
+        // Clients set the magic number and the body CRC to zero.
         bytes.put_i64(0);
         bytes.put_i32(*flag);
         bytes.put_u32(body.len() as u32);
@@ -200,7 +207,8 @@ pub fn encode_batch(messages: &[Batched]) -> Bytes {
     bytes.into()
 }
 
-/// How many messages [`decode_batch`] takes out of a body, also if it then finds something else.
+/// Counts the messages that [`decode_batch`] would decode, without allocating. For a malformed
+/// body, it counts the messages before the first invalid size prefix.
 pub fn count_batch(mut bytes: &[u8]) -> usize {
     let mut count = 0;
     while let Some(size) = bytes.first_chunk()
@@ -212,14 +220,15 @@ pub fn count_batch(mut bytes: &[u8]) -> usize {
     count
 }
 
-/// The messages in the body of a request with several. `None`: it holds something else.
+/// Decodes the body of a batch send (`MessageDecoder.decodeMessages` in RocketMQ). Returns `None`
+/// if the body is malformed.
 pub fn decode_batch(mut bytes: Bytes) -> Option<Vec<Batched>> {
     let mut messages = Vec::new();
     while !bytes.is_empty() {
         let size = bytes.try_get_u32().ok()? as usize;
         let rest = size.checked_sub(4).filter(|rest| *rest <= bytes.len())?;
         let mut message = bytes.split_to(rest);
-        // The mark of a record, and a checksum, which clients leave empty.
+        // Skip the magic number and the body CRC, which clients set to zero.
         let (_, _) = (message.try_get_i32().ok()?, message.try_get_i32().ok()?);
         let flag = message.try_get_i32().ok()?;
         let length = message.try_get_u32().ok()? as usize;
@@ -276,7 +285,7 @@ mod tests {
         record.encode(&mut bytes);
         assert_eq!(Record::decode_all(Bytes::copy_from_slice(&bytes[1..])), Some(vec![record]));
         let record = &bytes[1..];
-        // 91 bytes with two addresses of IPv4 and everything else empty.
+        // An empty record with two IPv4 addresses takes 91 bytes.
         assert_eq!(record.len(), 91 + 12 + 4 + 1 + 4);
         assert_eq!(record[..4], (record.len() as u32).to_be_bytes());
         assert_eq!(record[36..40], STORE_HOST_V6.to_be_bytes());

@@ -1,9 +1,10 @@
-//! Routes for classic clients, so that a leader's death breaks none of their connections.
+//! Builds routes for remoting clients such that a leader failure breaks none of their connections.
 //!
-//! A classic client belongs to a queue as long as its route says so, and asks for routes every 30 s. So a group of nodes
-//! has a fixed number of broker names, whatever its nodes are: a queue belongs to one name forever, and the address of
-//! a name is that of a follower that lives, while there are two. Any node serves any name. The reasons are in
-//! `docs/decisions/0017`.
+//! A remoting client reaches a queue only at the address in its route, which it refreshes every 30
+//! s. A broker group therefore exposes a fixed number of broker names, independent of its nodes.
+//! Each queue belongs permanently to one broker name, and each broker name resolves to a live
+//! follower as long as there are at least two. Any node can serve any broker name.
+//! `docs/decisions/0017` gives the rationale.
 
 use std::cmp::Reverse;
 
@@ -14,29 +15,35 @@ use crate::raftmq::RouteMember;
 use crate::route::BROKER_NAMES;
 use crate::route::queues_of;
 
-/// What clients may do with a queue.
+/// The read permission of a queue (`PermName.PERM_READ` in RocketMQ).
 const READ: u32 = 4;
 const READ_AND_WRITE: u32 = 6;
 
-/// `<group>.<number>`. No node has such a name, since names of groups have no dot.
+/// Returns the broker name `<group>.<index>`. It cannot collide with a node's name, because broker
+/// group names contain no dot.
 pub fn broker_name(group: &str, name: u32) -> String {
     format!("{group}.{name}")
 }
 
-/// The number in a broker name of `group`.
+/// Returns the index in a broker name of `group`, or `None` if `text` is not one of the group's
+/// broker names.
 pub fn parse_broker_name(group: &str, text: &str) -> Option<u32> {
     let number = text.strip_prefix(group)?.strip_prefix('.')?.parse().ok()?;
     (number < BROKER_NAMES).then_some(number)
 }
 
-/// How far apart the ports of two broker names are: the one below the port but one of each is that of its "VIP channel",
-/// which older clients may be told to use.
+/// The distance between the ports of consecutive broker names. It leaves space for each name's VIP
+/// channel at `port - 2`, which older clients can be configured to use.
 pub const PORT_STEP: u32 = 3;
 
-/// The address of a broker name: a follower's, while there is one that the leader hears of. If there is only one, the
-/// leader has a name, too: clients keep a route for 30 s, and no send would succeed when the only node in it stops.
+/// Returns the address that routes advertise for a broker name.
 ///
-/// The follower with the lowest id has the fewest names: it is the first to stand for election when the leader dies.
+/// Broker names are assigned to reachable followers. If there are fewer than two, the leader is
+/// used too: clients cache a route for 30 s, and all sends would fail if the only node in the route
+/// stopped.
+///
+/// The follower with the lowest ID gets the fewest names, because it is the first to start an
+/// election when the leader fails.
 pub fn address(route: &GroupRoute, name: u32) -> String {
     let mut members: Vec<&RouteMember> = route.members.iter().collect();
     members.retain(|member| !member.is_silent && member.node_id != route.leader_id);
@@ -48,7 +55,7 @@ pub fn address(route: &GroupRoute, name: u32) -> String {
     member.map_or_else(String::new, |member| address_at(member, name))
 }
 
-/// Where a node takes the clients of a broker name.
+/// Returns the address at which `member` serves the broker name with the given index.
 pub fn address_at(member: &RouteMember, name: u32) -> String {
     match (member.remoting_port, member.client_address.rsplit_once(':')) {
         (0, _) | (_, None) => member.client_address.clone(),
@@ -56,9 +63,10 @@ pub fn address_at(member: &RouteMember, name: u32) -> String {
     }
 }
 
-/// The answer to a question for the route of a topic, with how many queues it has in each group.
+/// Encodes the body of a `GET_ROUTEINFO_BY_TOPIC` response (`TopicRouteData` in RocketMQ).
 ///
-/// `standard`: the client reads JSON in which every key is a text.
+/// `groups` pairs each broker group with the topic's queue count in that group. If `standard` is
+/// false, integer keys are unquoted, as older clients expect.
 pub fn topic(groups: &[(&GroupRoute, u32)], standard: bool) -> Vec<u8> {
     let brokers = groups.iter().flat_map(|(route, _)| brokers(route, standard));
     let brokers = Vec::from_iter(brokers.map(|(_, text)| text)).join(",");
@@ -72,8 +80,8 @@ pub fn topic(groups: &[(&GroupRoute, u32)], standard: bool) -> Vec<u8> {
                 "perm": permission,
                 "readQueueNums": readable,
                 "topicSysFlag": 0,
-                // A name without a queue of its own takes messages for others: a send finds another name when one
-                // is away.
+                // A broker name without queues still accepts sends, so that a producer can fail
+                // over to it when another broker name is unreachable.
                 "writeQueueNums": readable.max(1),
             })
         })
@@ -83,7 +91,7 @@ pub fn topic(groups: &[(&GroupRoute, u32)], standard: bool) -> Vec<u8> {
         .into()
 }
 
-/// The answer to a question for all brokers.
+/// Encodes the body of a `GET_BROKER_CLUSTER_INFO` response (`ClusterInfo` in RocketMQ).
 pub fn clusters(groups: &[&GroupRoute], standard: bool) -> Vec<u8> {
     let brokers = groups.iter().flat_map(|route| brokers(route, standard));
     let brokers = brokers.map(|(name, text)| format!("{}:{text}", json!(name)));
@@ -98,13 +106,13 @@ pub fn clusters(groups: &[&GroupRoute], standard: bool) -> Vec<u8> {
     format!(r#"{{"brokerAddrTable":{{{brokers}}},"clusterAddrTable":{clusters}}}"#).into()
 }
 
-/// The broker names of a group, each with its description.
+/// Returns each broker name of a broker group with its JSON description (`BrokerData` in RocketMQ).
 fn brokers(route: &GroupRoute, standard: bool) -> impl Iterator<Item = (String, String)> {
     (0..BROKER_NAMES).map(move |name| {
         let key = if standard { r#""0""# } else { "0" };
         let (address, cluster) = (json!(address(route, name)), json!(route.cluster));
         let name = broker_name(&route.group, name);
-        // Some clients take it apart at commas and colons: no blanks.
+        // Some clients parse this by splitting at commas and colons, so it must not contain spaces.
         let text = format!(
             r#"{{"brokerAddrs":{{{key}:{address}}},"brokerName":{},"cluster":{cluster},"enableActingMaster":false}}"#,
             json!(name)

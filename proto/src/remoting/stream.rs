@@ -1,4 +1,4 @@
-//! Frames on a connection.
+//! Reads length-prefixed remoting frames from a byte stream (`NettyDecoder` in RocketMQ).
 
 use std::io;
 
@@ -9,14 +9,17 @@ use tokio::io::AsyncReadExt;
 use super::FRAME_BYTES_MAX;
 use super::Frame;
 
-/// Room that a frame is given before its bytes arrive.
+/// The maximum buffer size that is allocated for a frame before its bytes arrive.
 const ROOM_BYTES: usize = 64 << 10;
 
-/// Reads the next frame; `None`: the other side has closed. `take` is told how many bytes arrived, and says whether
-/// there is memory for them.
+/// Reads the next frame, or returns `None` if the peer has closed the connection.
+///
+/// After each read, `take` is called with the number of bytes received. It returns whether they fit
+/// in the memory budget.
 ///
 /// # Errors
-/// The connection broke, what was sent is no frame, or there is no memory for it.
+/// Returns `InvalidData` for a malformed or oversized frame, `OutOfMemory` if `take` returns
+/// `false`, `UnexpectedEof` for a truncated frame, and any I/O error of the stream.
 pub async fn read_frame(
     stream: &mut (impl AsyncRead + Unpin),
     mut take: impl FnMut(usize) -> bool,
@@ -27,7 +30,7 @@ pub async fn read_frame(
         Err(error) => return Err(error),
     };
     if length > FRAME_BYTES_MAX {
-        let text = format!("a frame of {length} bytes; at most {FRAME_BYTES_MAX} are allowed");
+        let text = format!("the frame has {length} bytes; at most {FRAME_BYTES_MAX} are allowed");
         return Err(io::Error::new(io::ErrorKind::InvalidData, text));
     }
     let mut bytes = BytesMut::with_capacity(length.min(ROOM_BYTES));
@@ -40,7 +43,7 @@ pub async fn read_frame(
         if !take(read) {
             return Err(io::Error::new(
                 io::ErrorKind::OutOfMemory,
-                "too many bytes of requests are held",
+                "the memory budget for requests is exhausted",
             ));
         }
     }

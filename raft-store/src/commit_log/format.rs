@@ -1,4 +1,4 @@
-//! Bytes of a segment file: header, entry frames, footer.
+//! On-disk format of a segment file: a header, one frame per log entry, and a footer.
 //!
 //! All integers are little-endian. `docs/formats.md` also describes the layouts.
 //!
@@ -8,16 +8,16 @@
 //! |---|---|---|
 //! | 0 | 7 | magic `RMQSEG\0` |
 //! | 7 | 1 | format version, 1 |
-//! | 8 | 8 | node id that wrote the file |
+//! | 8 | 8 | id of the node that wrote the file |
 //! | 16 | 8 | log index of the first frame |
 //! | 24 | 8 | hash of cluster and group name |
-//! | 32 | 8 | id of the group; 0 if it was not known yet |
-//! | 40 | 8 | 1 + the first index that a repair could not obtain; 0 if there is none |
+//! | 32 | 8 | group id; 0 if it was not known yet |
+//! | 40 | 8 | 1 + the first index that a repair could not fetch; 0 if there is none |
 //! | 48 | 12 | zero |
 //! | 60 | 4 | CRC32C of bytes 0..60 |
 //!
-//! Magic, version and checksum keep their places in every version, so that an older program can tell a
-//! newer file from a damaged one.
+//! Magic, version and checksum have the same offsets in every format version, so that an older
+//! release can distinguish a newer file from a corrupt one.
 //!
 //! Entry frame, 32 bytes and the body:
 //!
@@ -28,17 +28,17 @@
 //! | 6 | 1 | frame version, 1 |
 //! | 7 | 1 | kind: 0 blank, 1 application data, 2 membership, 3 placeholder |
 //! | 8 | 4 | body length, at most [`BODY_BYTES_MAX`] |
-//! | 12 | 1 | flags: 1 the entry seals its segment, 2 it ends a recovery and is never applied again |
+//! | 12 | 1 | flags: 1 seals the segment, 2 ends an offline recovery and is never reapplied |
 //! | 13 | 3 | zero |
 //! | 16 | 8 | term |
 //! | 24 | 8 | log index |
 //! | 32 | … | body |
 //!
-//! Checksum, magic, version and length keep their places in every version, for the same reason.
+//! Checksum, magic, version and length also have the same offsets in every frame version.
 //!
-//! Footer of a closed segment: for each mark 16 bytes (log index, file offset), then 32 bytes:
-//! number of marks (8), last log index (8), file offset of the footer (8), CRC32C of all footer
-//! bytes before it (4), magic `RMFT` (4).
+//! Footer of a closed segment: 16 bytes per sparse index point (log index, file offset), then 32
+//! bytes: number of points (8), last log index (8), file offset of the footer (8), CRC32C of all
+//! preceding footer bytes (4), magic `RMFT` (4).
 
 use bytes::BufMut;
 use bytes::Bytes;
@@ -46,84 +46,84 @@ use bytes::BytesMut;
 
 use crate::feature_level::VERSION;
 
-/// Bytes before the first frame of a segment.
+/// The size of the header that precedes the first frame of a segment.
 pub const SEGMENT_HEADER_BYTES: u64 = 64;
-/// Bytes of a frame before its body.
+/// The size of the header that precedes the body of a frame.
 pub const FRAME_HEADER_BYTES: usize = 32;
-/// Largest body of one entry. A batch is bounded far below; this only stops a damaged length from
-/// being believed.
+/// The maximum body size of an entry. Batches are far smaller; this only rejects corrupt lengths.
 pub const BODY_BYTES_MAX: usize = 64 << 20;
 
-/// What file systems write as one.
+/// The unit in which file systems write data to disk.
 const PAGE_BYTES: usize = 4096;
 const SEGMENT_MAGIC: [u8; 7] = *b"RMQSEG\0";
 const SEGMENT_VERSION: u8 = 1;
 const FRAME_MAGIC: [u8; 2] = *b"RM";
 const FRAME_VERSION: u8 = 1;
-/// The flags of a frame.
+// Frame flags.
 const SEALS: u8 = 1;
 const ORIGIN: u8 = 2;
 const FOOTER_MAGIC: [u8; 4] = *b"RMFT";
 const FOOTER_TAIL_BYTES: usize = 32;
 
-/// What an entry's body is.
+/// The type of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FrameKind {
-    /// No body: the first entry of a leader.
+    /// The empty entry with which a leader starts its term (Raft thesis, section 6.4).
     Blank,
-    /// Commands of the broker.
+    /// A batch of broker commands.
     Normal,
-    /// A membership.
+    /// A membership configuration (Raft thesis, chapter 4).
     Membership,
-    /// No body: it takes the place of an entry that was unavailable when the file was written. It
-    /// is never replicated or applied. The manifest tells whether the entry is lost for good.
+    /// An empty substitute for an entry that was unavailable when the file was written. It is never
+    /// replicated or applied. The manifest records whether the entry is permanently lost.
     Placeholder,
 }
 
-/// A frame taken apart. `body` shares the buffer it was read from.
+/// A decoded log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// Term of the leader that wrote the entry.
+    /// The term of the leader that created the entry.
     pub term: u64,
-    /// Position in the log.
+    /// The log index.
     pub index: u64,
-    /// What the body is.
+    /// The type of the entry.
     pub kind: FrameKind,
-    /// Whether this is the last entry of its segment. The leader decides that.
+    /// Whether the leader marked this entry as the last one of its segment.
     pub seals: bool,
-    /// The body.
+    /// The payload, which shares the buffer that it was decoded from.
     pub body: Bytes,
 }
 
-/// Why bytes are not a frame.
+/// An error reading or decoding a frame.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The buffer ends before the frame does.
-    #[error("the frame ends beyond the available bytes")]
+    #[error("frame extends beyond the available bytes")]
     Short,
-    /// Magic, kind or length cannot be right.
-    #[error("not a frame header")]
+    /// The magic, kind, flags, length or index is invalid.
+    #[error("invalid frame header")]
     Header,
-    /// An intact frame that another version of the program wrote.
+    /// The frame is intact but has an unsupported format version.
     #[error(
-        "it has format version {version}, which raftmq {VERSION} cannot read: start the version that wrote it"
+        "frame has format version {version}, which raftmq {VERSION} cannot read; run the \
+         version that wrote it"
     )]
     OtherVersion {
-        /// Its format version.
+        /// The format version of the frame.
         version: u8,
     },
-    /// An intact frame in the wrong place.
-    #[error("index {found} instead of {expected}")]
+    /// The frame is out of sequence.
+    #[error("expected index {expected}, found {found}")]
     Index {
-        /// The index it names.
+        /// The index in the frame header.
         found: u64,
-        /// The index that should follow.
+        /// The next index in sequence.
         expected: u64,
     },
-    /// The segment ends before a frame that belongs to it.
-    #[error("the frames end before index {index}")]
+    /// The segment ends before a frame that it should contain.
+    #[error("segment ends before index {index}")]
     Missing {
-        /// The index that should be there.
+        /// The index of the missing frame.
         index: u64,
     },
     /// The file holds a placeholder instead of the entry.
@@ -132,26 +132,26 @@ pub enum FrameError {
         /// The index of the entry.
         index: u64,
     },
-    /// The segment is that of another node or group.
-    #[error("the segment belongs to another group or node")]
+    /// The segment was written by another node or broker group.
+    #[error("segment belongs to another group or node")]
     Foreign,
-    /// The file cannot be opened, the disk returns an error instead of the bytes, or the file ends before them.
-    #[error("the file cannot be opened or read, or is truncated")]
+    /// The file cannot be opened, has an unreadable sector, or is truncated.
+    #[error("file is inaccessible, unreadable or truncated")]
     Unreadable,
     /// The checksum does not match.
-    #[error("checksum {found:08x} instead of {expected:08x} in the frame of index {index}")]
+    #[error("checksum mismatch in frame {index}: expected {expected:08x}, found {found:08x}")]
     Checksum {
-        /// What the frame says.
+        /// The checksum stored in the frame header.
         expected: u32,
-        /// What its bytes give.
+        /// The checksum computed from the frame's bytes.
         found: u32,
-        /// The index the header names.
+        /// The index in the frame header.
         index: u64,
     },
 }
 
 impl Frame {
-    /// Returns the frame that stands in for the unavailable entry at `index`, and its bytes.
+    /// Returns a placeholder for the unavailable entry at `index`, both decoded and encoded.
     pub(crate) fn placeholder(index: u64, seals: bool) -> (Self, Bytes) {
         let kind = FrameKind::Placeholder;
         let frame = Self { term: 0, index, kind, seals, body: Bytes::new() };
@@ -164,24 +164,25 @@ pub fn encode_frame(term: u64, index: u64, kind: FrameKind, body: &[u8]) -> Byte
     encode(term, index, kind, false, body)
 }
 
-/// Encodes one entry as a frame. `RaftHandle::submit` rejects larger bodies.
+/// Encodes an entry as a frame. Panics if `body` exceeds [`BODY_BYTES_MAX`], which
+/// `RaftHandle::submit` prevents.
 pub fn encode(term: u64, index: u64, kind: FrameKind, seals: bool, body: &[u8]) -> Bytes {
     encode_with(term, index, kind, if seals { SEALS } else { 0 }, body)
 }
 
-/// Encodes the entry with which a recovery ends. A recovery also changes the state outside the log, so a node must
-/// start from a snapshot that covers this entry.
+/// Encodes the final entry of an offline recovery. Recovery also changes the state outside the log,
+/// so a node must start from a snapshot that covers this entry.
 pub(crate) fn encode_origin(term: u64, index: u64, body: &[u8]) -> Bytes {
     encode_with(term, index, FrameKind::Normal, SEALS | ORIGIN, body)
 }
 
-/// Returns whether the frame at the start of `bytes` was made by [`encode_origin`].
+/// Returns whether the first frame in `bytes` was created by [`encode_origin`].
 pub(crate) fn is_origin(bytes: &[u8]) -> bool {
     bytes[12] & ORIGIN != 0
 }
 
 fn encode_with(term: u64, index: u64, kind: FrameKind, flags: u8, body: &[u8]) -> Bytes {
-    assert!(body.len() <= BODY_BYTES_MAX, "an entry of {} bytes", body.len());
+    assert!(body.len() <= BODY_BYTES_MAX, "entry body is too large: {} bytes", body.len());
     let mut frame = BytesMut::with_capacity(FRAME_HEADER_BYTES + body.len());
     frame.put_u32_le(0);
     frame.put_slice(&FRAME_MAGIC);
@@ -202,10 +203,10 @@ fn encode_with(term: u64, index: u64, kind: FrameKind, flags: u8, body: &[u8]) -
     frame.freeze()
 }
 
-/// Length of the whole frame that starts `bytes`, from its header alone.
+/// Returns the total length of the first frame in `bytes`, reading only its header.
 ///
 /// # Errors
-/// [`FrameError::Short`] with fewer than 32 bytes, [`FrameError::Header`] for what is no header.
+/// [`FrameError::Short`] for fewer than 32 bytes, [`FrameError::Header`] for an invalid header.
 pub fn frame_length(bytes: &[u8]) -> Result<usize, FrameError> {
     let Some(header) = bytes.first_chunk::<FRAME_HEADER_BYTES>() else {
         return Err(FrameError::Short);
@@ -213,7 +214,7 @@ pub fn frame_length(bytes: &[u8]) -> Result<usize, FrameError> {
     let body_bytes = u32_at(header, 8) as usize;
     let is_possible = header[7] <= 3
         && u32_at(header, 12) <= u32::from(SEALS | ORIGIN)
-        // Another one can follow.
+        // The next index must not overflow.
         && u64_at(header, 24) < u64::MAX;
     let plausible = header[4..6] == FRAME_MAGIC
         && (is_possible || header[6] != FRAME_VERSION)
@@ -221,25 +222,26 @@ pub fn frame_length(bytes: &[u8]) -> Result<usize, FrameError> {
     if plausible { Ok(FRAME_HEADER_BYTES + body_bytes) } else { Err(FrameError::Header) }
 }
 
-/// Term and index in the header of the frame that starts `bytes`; the length must have been checked.
+/// Returns the term and index of the first frame. `bytes` must hold a complete header.
 pub fn frame_position(bytes: &[u8]) -> (u64, u64) {
     (u64_at(bytes, 16), u64_at(bytes, 24))
 }
 
-/// Returns whether the frame that starts `bytes` seals its segment. The length must have been checked.
+/// Returns whether the first frame seals its segment. `bytes` must hold a complete header.
 pub(super) fn frame_seals(bytes: &[u8]) -> bool {
     bytes[12] & SEALS != 0
 }
 
-/// The checksum in the header of the frame that starts `bytes`; the length must have been checked.
+/// Returns the stored checksum of the first frame. `bytes` must hold a complete header.
 pub(super) fn frame_checksum(bytes: &[u8]) -> u32 {
     u32_at(bytes, 0)
 }
 
-/// Takes the first frame off `bytes`, checking everything.
+/// Splits the first frame off `bytes`, verifies its checksum and decodes it.
 ///
 /// # Errors
-/// See [`FrameError`]; `bytes` is left as it was.
+/// Returns a [`FrameError`] and leaves `bytes` unchanged if the frame is incomplete, corrupt or of
+/// another format version.
 pub fn decode_frame(bytes: &mut Bytes) -> Result<Frame, FrameError> {
     let length = frame_length(bytes)?;
     if bytes.len() < length {
@@ -254,7 +256,7 @@ pub fn decode_frame(bytes: &mut Bytes) -> Result<Frame, FrameError> {
     decode_checked_frame(bytes)
 }
 
-/// Takes frames apart that lie back to back: each with its own bytes.
+/// Decodes concatenated frames and returns each one with its encoded bytes.
 ///
 /// # Errors
 /// See [`decode_frame`].
@@ -268,10 +270,7 @@ pub fn decode_frames(mut bytes: Bytes) -> Result<Vec<(Frame, Bytes)>, FrameError
     Ok(frames)
 }
 
-/// Takes the first frame off `bytes`, whose checksum was compared before.
-///
-/// # Errors
-/// [`FrameError::Short`], [`FrameError::Header`] or [`FrameError::OtherVersion`]; `bytes` is left as it was.
+/// Like [`decode_frame`], but for a frame whose checksum has already been verified.
 pub(super) fn decode_checked_frame(bytes: &mut Bytes) -> Result<Frame, FrameError> {
     let length = frame_length(bytes)?;
     if bytes.len() < length {
@@ -297,20 +296,21 @@ pub(super) fn decode_checked_frame(bytes: &mut Bytes) -> Result<Frame, FrameErro
     })
 }
 
-/// Who wrote a segment, and where it begins.
+/// The header of a segment file, which identifies its owner and its first entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SegmentHeader {
     pub(crate) node_id: u64,
     pub(crate) first_index: u64,
     pub(crate) group_hash: u64,
     pub(crate) group_id: u64,
-    /// The first entry that the repair which wrote this file could not obtain.
+    /// The first entry that was unavailable when a repair wrote this file.
     pub(crate) first_missing: Option<u64>,
 }
 
 impl SegmentHeader {
-    /// Returns whether one node wrote both segments, for the same group. A group id of 0 is not
-    /// known yet. Recovery writes the node id 0, because any node may start the recovered group.
+    /// Returns whether both segments belong to the same node and group. An id of 0 matches any id:
+    /// the group id may not be known yet, and any node may start a group that was recovered
+    /// offline.
     pub(super) fn has_owner_of(&self, other: &Self) -> bool {
         let is_recovered = self.node_id == 0 || other.node_id == 0;
         (is_recovered || (self.node_id, self.group_hash) == (other.node_id, other.group_hash))
@@ -349,27 +349,27 @@ impl SegmentHeader {
     }
 }
 
-/// Why bytes are not a segment header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HeaderError {
     Damaged,
-    /// Intact, but written by another version of the program.
+    /// The header is intact but has an unsupported format version.
     OtherVersion {
         version: u8,
     },
 }
 
-/// A known place in a segment: this index's frame begins at this file offset.
+/// A point in a segment's sparse index: a log index and the file offset of its frame.
 pub(super) type Mark = (u64, u64);
-/// Distance between two marks. A read of one small entry costs at most one read of this size.
+/// The distance between sparse index points. Reading a small entry takes one read of about this
+/// size.
 pub(super) const MARK_BYTES: u64 = 64 << 10;
 
-/// Where frames lie in a closed segment. Derived: without it, the frames are read instead.
+/// The sparse index of a closed segment. It can be rebuilt by scanning the frames.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Footer {
     pub(super) marks: Vec<Mark>,
     pub(super) last_index: u64,
-    /// File offset where the frames end and the footer begins.
+    /// The file offset where the frames end and the footer begins.
     pub(super) frames_end: u64,
 }
 
@@ -389,7 +389,7 @@ impl Footer {
         bytes
     }
 
-    /// Where the footer begins, from the last 32 bytes of a file of `file_bytes`.
+    /// Returns the file offset of the footer, given the last 32 bytes and the size of the file.
     pub(super) fn start(tail: &[u8], file_bytes: u64) -> Option<u64> {
         let tail = tail.last_chunk::<FOOTER_TAIL_BYTES>()?;
         let marks = u64_at(tail, 0);
@@ -397,13 +397,13 @@ impl Footer {
         let length = marks.checked_mul(16)?.checked_add(FOOTER_TAIL_BYTES as u64)?;
         let plausible = tail[28..] == FOOTER_MAGIC
             && start >= SEGMENT_HEADER_BYTES
-            // Otherwise damage could make a reader take a whole segment into memory.
+            // Otherwise a corrupt count could make a reader load a whole segment into memory.
             && marks <= start / MARK_BYTES + 1
             && start.checked_add(length)? == file_bytes;
         plausible.then_some(start)
     }
 
-    /// `None` when the bytes are no intact footer.
+    /// Returns `None` if the footer is truncated or corrupt.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let (marks, tail) = bytes.split_at_checked(bytes.len().checked_sub(FOOTER_TAIL_BYTES)?)?;
         let checksummed = bytes.len() - 8;
@@ -418,15 +418,15 @@ impl Footer {
         })
     }
 
-    /// Bytes of the fixed part at the very end of the file.
+    /// The size of the fixed-length trailer at the end of the file.
     pub(super) const TAIL_BYTES: usize = FOOTER_TAIL_BYTES;
 }
 
-/// Whether an intact frame of a later entry follows the damaged one that begins `bytes` and should
-/// have been the frame of `expected_index`.
+/// Returns whether an intact frame follows the corrupt frame of `expected_index` that starts
+/// `bytes`.
 ///
-/// Tells corruption from a torn write, after which nothing follows. A frame inside the body of the
-/// damaged one is part of a message, not of the log.
+/// This distinguishes corruption from a torn write, which has nothing after it. A frame embedded in
+/// the body of the corrupt frame is message data and is ignored.
 pub(super) fn later_frame_follows(bytes: &Bytes, expected_index: u64) -> bool {
     let mut at = frame_length(bytes).unwrap_or(1);
     while at + FRAME_HEADER_BYTES <= bytes.len() {
@@ -436,9 +436,9 @@ pub(super) fn later_frame_follows(bytes: &Bytes, expected_index: u64) -> bool {
         };
         at += candidate;
         let rest = bytes.slice(at..);
-        // Every entry in between takes at least a header.
+        // Every entry in between occupies at least a frame header.
         let last = expected_index.saturating_add((at / FRAME_HEADER_BYTES) as u64);
-        // The index first: a message may be full of what looks like frames, and each checksum reads a whole one.
+        // Check the index first: a body can be full of forged frames, and checksums are costly.
         let is_later = frame_length(&rest).is_ok()
             && (expected_index..=last).contains(&frame_position(&rest).1);
         if is_later && is_intact(&rest) {
@@ -449,22 +449,21 @@ pub(super) fn later_frame_follows(bytes: &Bytes, expected_index: u64) -> bool {
     false
 }
 
-/// Returns every intact frame in `bytes`, which begin with the frame of `first_index`, and skips
-/// the corrupt ones. Placeholders are returned like entries.
+/// Returns every intact frame in `bytes`, including placeholders, and skips the corrupt ones.
+/// `bytes` must start with the frame of `first_index`.
 pub(crate) fn salvage(bytes: &Bytes, first_index: u64) -> Vec<(Frame, Bytes)> {
     let intact_at = |at: usize, indexes: std::ops::RangeInclusive<u64>| {
         let mut rest = bytes.slice(at.min(bytes.len())..);
         let length = frame_length(&rest).ok()?;
-        // The index is compared first: a body can be full of forged frames, and each checksum
-        // reads a whole one.
+        // Check the index first: a body can be full of forged frames, and checksums are costly.
         indexes.contains(&frame_position(&rest).1).then_some(())?;
         Some((at, decode_frame(&mut rest).ok()?, length))
     };
     let (mut frames, mut at, mut next) = (Vec::new(), 0, first_index);
     loop {
         let after = next.saturating_add(1);
-        // The length of a corrupt frame is trusted if the next entry follows it. Otherwise a frame
-        // inside its body could be taken for an entry.
+        // Trust the length of a corrupt frame if the next entry follows it. A search could mistake
+        // a frame embedded in its body for an entry.
         let by_length = || intact_at(at + frame_length(&bytes[at..]).ok()?, after..=after);
         let by_search = || {
             (at + 1..bytes.len()).find_map(|start| {
@@ -480,10 +479,10 @@ pub(crate) fn salvage(bytes: &Bytes, first_index: u64) -> Vec<(Frame, Bytes)> {
     }
 }
 
-/// Whether a page of the frame that begins `bytes`, at `offset` of its file, is empty.
+/// Returns whether the first frame in `bytes`, at file offset `offset`, has an all-zero page.
 ///
-/// The pages of one flush reach the disk in any order, and a power cut leaves zeros in place of those that did not, with
-/// intact frames after them that were never acknowledged. But a message may have such a page itself.
+/// The pages of one flush reach the disk in any order, so a power failure can leave a zeroed page
+/// followed by intact but unacknowledged frames. A message body can also contain such a page.
 pub(super) fn lacks_page(bytes: &[u8], offset: u64) -> bool {
     let end = frame_length(bytes).unwrap_or(FRAME_HEADER_BYTES).min(bytes.len());
     let mut start = 0;
@@ -497,7 +496,7 @@ pub(super) fn lacks_page(bytes: &[u8], offset: u64) -> bool {
     false
 }
 
-/// Whether `bytes` begin with an intact frame, of whatever version.
+/// Returns whether `bytes` starts with an intact frame of any format version.
 pub(super) fn is_intact(bytes: &Bytes) -> bool {
     matches!(decode_frame(&mut bytes.clone()), Ok(_) | Err(FrameError::OtherVersion { .. }))
 }

@@ -1,4 +1,4 @@
-//! Reads the frames of a segment one after the other, with bounded memory.
+//! Sequential reading of a segment's frames with bounded memory.
 
 use std::io;
 
@@ -12,20 +12,19 @@ use super::format::FrameError;
 use raftmq_env::fs::File;
 use raftmq_env::fs::FileExt;
 
-/// Bytes of one read, unless a frame is larger or the caller needs less.
+/// The size of one file read, unless a frame is larger or less data remains.
 pub(super) const READ_BYTES: u64 = 1 << 20;
 
-/// Reads whole, checked frames from `offset` to `end`.
+/// Reads and verifies the frames between two file offsets.
 pub(super) struct FrameReader<'file> {
     file: &'file File,
-    /// Where the next frame begins.
+    /// The file offset of the next frame.
     pub(super) offset: u64,
     end: u64,
-    /// What has been read from `offset` on.
+    /// Read-ahead data that starts at `offset`.
     buffer: Bytes,
 }
 
-/// Why there is no next frame.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum NextFrameError {
     #[error(transparent)]
@@ -35,16 +34,13 @@ pub(super) enum NextFrameError {
 }
 
 impl<'file> FrameReader<'file> {
-    /// `offset` must be the beginning of a frame; `end` is a file offset.
+    /// Creates a reader for the file range `offset..end`. `offset` must be a frame boundary.
     pub(super) fn new(file: &'file File, offset: u64, end: u64) -> Self {
         Self { file, offset, end, buffer: Bytes::new() }
     }
 
-    /// Skips the frames before `index`, and reads only their headers: the bodies may be damaged. Returns term and index
-    /// in the header of the next one.
-    ///
-    /// # Errors
-    /// A header is damaged, or the disk's.
+    /// Skips the frames before `index` and returns the term and index of the next frame. It checks
+    /// only headers, so a corrupt body does not hide later frames.
     pub(super) fn skip_to(&mut self, index: u64) -> Result<Option<(u64, u64)>, NextFrameError> {
         let mut expected = None;
         while self.offset < self.end {
@@ -59,7 +55,7 @@ impl<'file> FrameReader<'file> {
             if found >= index {
                 return Ok(Some((term, found)));
             }
-            // Its length is damaged. Otherwise the log would seem to end here.
+            // The length is corrupt. Skipping the frame would make the log appear to end here.
             if self.offset + length as u64 > self.end {
                 return Err(FrameError::Short.into());
             }
@@ -70,10 +66,8 @@ impl<'file> FrameReader<'file> {
         Ok(None)
     }
 
-    /// The next frame, taken apart and as bytes; `None` at the end.
-    ///
-    /// # Errors
-    /// No intact frame begins at `offset`, which stays where it is.
+    /// Returns the next frame, decoded and encoded, or `None` at the end. Does not advance on
+    /// error.
     pub(super) fn next(&mut self) -> Result<Option<(Frame, Bytes)>, NextFrameError> {
         if self.offset >= self.end {
             return Ok(None);
@@ -101,7 +95,7 @@ impl<'file> FrameReader<'file> {
         }
     }
 
-    /// Reads at least `needed` bytes from `offset` on, unless the end is nearer.
+    /// Fills the buffer with at least `needed` bytes from `offset`, or with all that remain.
     fn read(&mut self, needed: u64) -> io::Result<()> {
         let length = needed.max(READ_BYTES).min(self.end - self.offset);
         let mut bytes = vec![0; length as usize];

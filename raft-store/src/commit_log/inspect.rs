@@ -1,6 +1,5 @@
-//! Reads the segments of a log that nobody has open, without changing anything.
-//!
-//! For operators and tests; `recovery` decides what a node makes of the same bytes.
+//! Read-only inspection of a stopped node's log, for admin tools and tests. Unlike `recovery`, it
+//! reports corruption without acting on it.
 
 use std::io;
 use std::ops::Range;
@@ -26,47 +25,47 @@ use super::recovery;
 use super::segment;
 use raftmq_env::fs::File;
 
-/// What nobody can tell without the file that has the vote.
-const META_LOST: &str = "missing or damaged. It tells where the log ends: without it, the newest messages may be lost, too";
+const META_LOST: &str =
+    "missing or corrupt; it records where the log ends, so the newest messages may be lost too";
 
-/// One entry as it lies in a file, its checksum verified.
+/// A log entry with a verified checksum, and its location on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Inspected {
     /// The segment file.
     pub path: PathBuf,
-    /// Where in the file its frame begins.
+    /// The file offset of the frame.
     pub offset: u64,
-    /// Term of the leader that wrote it.
+    /// The term of the leader that created the entry.
     pub term: u64,
-    /// Position in the log.
+    /// The log index.
     pub index: u64,
-    /// What its body is.
+    /// The type of the entry.
     pub kind: FrameKind,
-    /// Its body.
+    /// The payload.
     pub body: Bytes,
-    /// Checksum of its frame.
+    /// The checksum of the frame.
     pub crc32c: u32,
 }
 
-/// A part of a segment that cannot be read.
+/// A corrupt or missing part of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
-    /// The segment file.
+    /// The affected file.
     pub path: PathBuf,
-    /// The first byte that belongs to no frame.
+    /// The file offset of the first byte that belongs to no intact frame.
     pub offset: u64,
-    /// The bytes from there to the next intact entry, or to the end.
+    /// The number of bytes from `offset` to the next intact frame or the end of the frames.
     pub corrupt_bytes: u64,
-    /// The entries that these bytes held. Empty if no later entry or segment shows how many they were.
+    /// The lost entries. Empty if there is no later entry or segment to derive their number from.
     pub entries: Range<u64>,
-    /// What was found there.
+    /// A description of the problem.
     pub what: String,
 }
 
-/// Whose log lies in `directory`; `None` when the file that says so is missing or damaged.
+/// Reads the node identity from the meta file. Returns `None` if that is missing or corrupt.
 ///
 /// # Errors
-/// The file is of another version, or cannot be read.
+/// [`OpenError::OtherVersion`] for an unsupported format, [`OpenError::Io`] if the read fails.
 pub fn identity(directory: &Path) -> Result<Option<Identity>, OpenError> {
     match Meta::load(directory) {
         Err(OpenError::Lost(_)) => Ok(None),
@@ -74,10 +73,7 @@ pub fn identity(directory: &Path) -> Result<Option<Identity>, OpenError> {
     }
 }
 
-/// Header of the newest segment in `directory` that has an intact one: it names the node and the group.
-///
-/// # Errors
-/// A file cannot be read.
+/// Returns the newest intact segment header in `directory`, which identifies the node and group.
 pub(crate) fn newest_header(directory: &Path) -> io::Result<Option<SegmentHeader>> {
     for (_, path) in segment::files(directory)?.into_iter().rev() {
         if let Ok(Ok(header)) = recovery::read_header(&File::open(path)?) {
@@ -87,13 +83,13 @@ pub(crate) fn newest_header(directory: &Path) -> io::Result<Option<SegmentHeader
     Ok(None)
 }
 
-/// Returns the header that the segments in `directory` should have, as the file with the vote and the newest segment say.
+/// Returns the expected segment header, derived from the meta file and the newest segment.
 fn own_header(directory: &Path) -> io::Result<Option<SegmentHeader>> {
     let group_id = identity(directory).map_err(unreadable)?.map_or(0, |it| it.group_id);
     Ok(newest_header(directory)?.map(|newest| SegmentHeader { group_id, ..newest }))
 }
 
-/// Returns the segment files in `directory` that do not belong to another node or group, oldest first.
+/// Lists the segment files in `directory`, oldest first, except for another node's or group's.
 pub(crate) fn own_files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let (own, mut files) = (own_header(directory)?, Vec::new());
     for (first_index, path) in segment::files(directory)? {
@@ -104,11 +100,11 @@ pub(crate) fn own_files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     Ok(files)
 }
 
-/// Calls `visit` with each intact entry of the log in `directory`, in order, and returns the gaps between them and an
-/// unfinished last write. Segments of another node or group count as damage, too.
+/// Calls `visit` with each intact entry of the log in `directory`, in order. Returns the problems
+/// found: gaps, corrupt frames, a torn final write, and segments of another node or group.
 ///
 /// # Errors
-/// A file cannot be read, or is of another version ([`io::ErrorKind::Unsupported`]).
+/// Fails if a file cannot be read or has another format version ([`io::ErrorKind::Unsupported`]).
 pub fn inspect(directory: &Path, mut visit: impl FnMut(Inspected)) -> io::Result<Vec<Damage>> {
     let paths = segment::files(directory)?;
     let mut damages = missing_files(directory, paths.last())?;
@@ -128,7 +124,7 @@ pub fn inspect(directory: &Path, mut visit: impl FnMut(Inspected)) -> io::Result
         match paths.get(number + 1) {
             Some((next, _)) if *next != next_index => gaps.push((offset..end, next_index..*next)),
             None if offset < end => gaps.push((offset..end, next_index..next_index)),
-            // After the last entry comes the footer, which is made again when it is damaged.
+            // Only the footer follows the last entry, and a corrupt footer is rebuilt.
             _ => (),
         }
         damages.extend(gaps.into_iter().map(|(bytes, entries)| Damage {
@@ -149,7 +145,7 @@ pub fn inspect(directory: &Path, mut visit: impl FnMut(Inspected)) -> io::Result
     Ok(damages)
 }
 
-/// Reports a missing or corrupt file with the vote, and a missing newest segment.
+/// Reports a missing or corrupt meta file, or a missing newest segment.
 fn missing_files(directory: &Path, last: Option<&(u64, PathBuf)>) -> io::Result<Vec<Damage>> {
     let damage = |path, what: &str| {
         vec![Damage { path, offset: 0, corrupt_bytes: 0, entries: 0..0, what: what.to_owned() }]
@@ -169,7 +165,7 @@ fn missing_files(directory: &Path, last: Option<&(u64, PathBuf)>) -> io::Result<
     }
 }
 
-/// The disk's error, or one for a file of another version.
+/// Converts an `OpenError`, mapping an unsupported format version to `Unsupported`.
 fn unreadable(error: OpenError) -> io::Error {
     match error {
         OpenError::Io(error) => error,
@@ -177,7 +173,7 @@ fn unreadable(error: OpenError) -> io::Error {
     }
 }
 
-/// Finds a segment of another node or group than that of the header `own`. A damaged or unreadable header says nothing.
+/// Reports a segment whose owner differs from `own`. Corrupt or unreadable headers are ignored.
 fn check_header(path: &Path, own: Option<SegmentHeader>) -> io::Result<Option<Damage>> {
     let path = path.to_owned();
     match (recovery::read_header(&File::open(&path)?), own) {
@@ -192,8 +188,8 @@ fn check_header(path: &Path, own: Option<SegmentHeader>) -> io::Result<Option<Da
     }
 }
 
-/// Visits the intact entries of a segment. Returns the offset at which its frames end, and the offset and the cause of
-/// the first error.
+/// Visits the intact entries of a segment. Returns the offset at which its frames end, and the
+/// offset and description of the first error.
 fn segment_frames(
     path: &Path,
     visit: &mut impl FnMut(Inspected),
@@ -225,7 +221,7 @@ fn segment_frames(
             Err(NextFrameError::Frame(FrameError::OtherVersion { version })) => {
                 return Err(unreadable(OpenError::OtherVersion { path: path.to_owned(), version }));
             }
-            // Also what the disk cannot read: the rest may be all that is left of a group.
+            // Salvage after I/O errors too, because this may be the group's only remaining copy.
             Err(error) => {
                 let salvaged = segment::salvage_with_offsets(path).unwrap_or_default().into_iter();
                 salvaged.filter(|(at, _)| *at > offset).for_each(|(at, frame)| visit(at, frame));

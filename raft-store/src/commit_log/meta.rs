@@ -1,16 +1,14 @@
-//! What proves who this node is and what it promised: one small file beside the segments.
+//! The meta file, which persists the node's identity, its vote and the bounds of the log.
 //!
-//! Volume, group, vote and the ends of the log share a file so that none can outlive the
-//! others: a node that lost its vote has lost its identity, too, and joins its group as a new node.
-//!
-//! The log writer replaces the file as a whole (write, sync, rename, sync the directory), so that a
-//! vote is durable before anything that follows it. Layout, little-endian, 104 bytes:
+//! They share one file so that none can be lost alone: a node that loses its vote also loses its
+//! identity and must rejoin as a new node (Raft thesis, section 3.8). The writer replaces the file
+//! atomically, so a vote is durable before any later operation. Layout, little-endian, 104 bytes:
 //!
 //! | offset | bytes | field |
 //! |---|---|---|
 //! | 0 | 7 | magic `RMQMETA` |
 //! | 7 | 1 | format version, 2 |
-//! | 8 | 1 | flags: 1 a vote is set, 2 it is committed, 4 `purged` is set, 8 this node is a member, 16 there are segments, 32 the group has other nodes |
+//! | 8 | 1 | flags: 1 has vote, 2 vote committed, 4 has `purged`, 8 is member, 16 has segments, 32 has peers |
 //! | 16 | 8 | term of the vote |
 //! | 24 | 8 | node id of the vote |
 //! | 32 | 8 | term of `purged` |
@@ -21,8 +19,8 @@
 //! | 72 | 8 | epoch of the volume |
 //! | 100 | 4 | CRC32C of bytes 0..100 |
 //!
-//! Magic, version and the checksum at the end keep their places in every version, so that another version of the
-//! program can tell the file from a damaged one.
+//! Every format version starts with the magic and version and ends with the checksum, so that any
+//! release can distinguish an unsupported file from a corrupt one.
 
 use std::io;
 use std::io::Write;
@@ -40,29 +38,28 @@ use raftmq_env::fs;
 use raftmq_env::fs::File;
 
 const MAGIC: [u8; 7] = *b"RMQMETA";
-/// To be raised with each change of the layout.
+/// Increment this whenever the layout changes.
 const VERSION: u8 = 2;
 const BYTES: usize = 104;
 const CHECKSUM_AT: usize = BYTES - 4;
-/// Name of the file in the log directory.
 pub(super) const FILE_NAME: &str = "meta";
 
-/// Who this node is, and what it promised beside the entries.
+/// The contents of the meta file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Meta {
     pub(super) vote: Option<VoteRecord>,
-    /// Last entry that Raft no longer knows. Its bytes may well still be readable.
+    /// The last entry that Raft has purged. Its bytes may still be readable.
     pub(super) purged: Option<LogPosition>,
-    /// With volume id 0 if there is no file.
+    /// The volume id is 0 if the file does not exist.
     pub(super) identity: Identity,
     /// The first index of the newest segment, unless the log is empty. Its file must exist.
     pub(super) newest_segment: Option<u64>,
 }
 
 impl Meta {
-    /// Whether a node that finds `self` after a crash breaks no promise made with `promised`, so that
-    /// `promised` needs no flush. Following a leader promises nothing about votes in its term, and
-    /// after a vote for itself (`own_id`) a node votes for nobody in that term.
+    /// Returns whether recovering `self` after a crash upholds every guarantee of `promised`, which
+    /// then needs no flush. Following a leader (a committed vote) promises nothing about votes in
+    /// its term, and a node that voted for itself (`own_id`) grants no other vote in that term.
     pub(super) fn implies(&self, promised: &Self, own_id: u64) -> bool {
         let vote_holds = match (self.vote, promised.vote) {
             (Some(own), Some(vote)) if own.term == vote.term => {
@@ -73,7 +70,8 @@ impl Meta {
         vote_holds && Self { vote: None, ..*self } == Self { vote: None, ..*promised }
     }
 
-    /// Whether other nodes hold the same entries: as the group was last, or is configured.
+    /// Returns whether the log has other replicas, by the last membership or else the
+    /// configuration.
     pub(super) fn can_rejoin(&self, config: &LogConfig) -> bool {
         self.identity.has_others || !self.identity.is_member && config.can_rejoin
     }
@@ -131,10 +129,8 @@ impl Meta {
         }
     }
 
-    /// Reads the file; `None` without one.
-    ///
-    /// # Errors
-    /// The file is damaged, or of another version: the vote must not be guessed.
+    /// Reads the meta file, or returns `None` if it does not exist. A corrupt or unsupported file
+    /// is an error, because the vote must never be guessed.
     pub(super) fn load(directory: &Path) -> Result<Option<Self>, OpenError> {
         let path = directory.join(FILE_NAME);
         let bytes = match fs::read(&path) {
@@ -151,13 +147,13 @@ impl Meta {
             (Ok(bytes), Some(&VERSION)) if is_intact => Ok(Some(Self::decode(bytes))),
             (_, Some(&version)) if is_intact => Err(OpenError::OtherVersion { path, version }),
             _ => {
-                let what = "the vote and the identity of this node cannot be read".to_owned();
+                let what = "the vote and the node identity are unreadable".to_owned();
                 Err(OpenError::Lost(Loss::Corrupt { path, offset: 0, what }))
             }
         }
     }
 
-    /// Makes this the durable state.
+    /// Atomically and durably replaces the meta file.
     pub(super) fn store(self, directory: &Path) -> io::Result<()> {
         let temporary = directory.join("meta.new");
         let mut file = File::create(&temporary)?;
@@ -197,7 +193,7 @@ mod tests {
         std::fs::write(&path, bytes).unwrap();
         assert!(matches!(Meta::load(directory.path()), Err(OpenError::Lost(_))));
 
-        // Longer, as another version may have it.
+        // Another format version may have a different length.
         let mut bytes = [0; BYTES + 20];
         bytes[..7].copy_from_slice(&MAGIC);
         bytes[7] = 9;

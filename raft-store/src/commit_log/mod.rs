@@ -1,21 +1,21 @@
-//! The commit log: append-only segment files that are the Raft log and the only home of message
-//! bodies.
+//! The commit log: append-only segment files that serve as both the Raft log and the message store.
 //!
 //! ```text
-//!   message_first          raft_first                          last
-//!        |  readable, no longer Raft's  |  what Raft replicates    |
+//!   log start              first unpurged                      last
+//!        |  purged, but still readable  |  replicated by Raft      |
 //!   -----+------------------------------+--------------------------+
 //!        segment   segment   segment   segment   segment (active)
 //! ```
 //!
-//! Invariants: appended entries are consecutive. An entry is readable as soon as `append` has returned, and durable when
-//! its callback has run. A file ends after an entry that seals its segment, so all replicas cut at the same indexes. Open
-//! files, memory and the time of a start do not grow with the number of segments.
+//! [`CommitLog`] queues writes for a single writer thread and serves reads on the calling thread.
+//! `log_store` adapts it to openraft. Entry bodies are opaque here. Invariants:
 //!
-//! The log only knows which files it has. They can have gaps, for example after a snapshot was installed. The manifest
-//! says what should be there, and `segments` fetches it.
+//! - Entries are consecutive, readable once `append` returns, and durable once its callback runs.
+//! - A file ends after an entry that seals it, so all replicas roll segments at the same indexes.
+//! - Open files, memory use and startup time do not grow with the number of segments.
 //!
-//! Not here: Raft's rules (`log_store` adapts this to openraft), topics, what is in a body.
+//! The files can have gaps, for example after a snapshot is installed. The replicated manifest
+//! lists the segments that should exist, and `segments` fetches the missing ones.
 
 pub mod format;
 mod frames;
@@ -67,28 +67,28 @@ use crate::files::with_path;
 use crate::files::with_room;
 use raftmq_env::time::Instant;
 
-/// Bytes that may wait for the disk. More, and appends wait: memory is bounded, and a leader whose
-/// disk hangs takes no more.
+/// Appends wait above this backlog, which bounds memory and blocks a leader whose disk hangs.
 const UNFLUSHED_BYTES_MAX: usize = 64 << 20;
-/// Closed segments kept open for reading. Each takes a file descriptor and some 16 KiB of marks.
+/// The LRU limit for open closed segments. Each holds a descriptor and about 16 KiB of index.
 const OPEN_SEGMENTS_MAX: NonZeroUsize = NonZeroUsize::new(64).expect("not zero");
-/// Segments that are deleted while appends wait.
+/// The maximum number of segments deleted per writer operation, during which appends wait.
 const DELETED_AT_ONCE: usize = 8;
-/// Unit of the semaphore behind [`UNFLUSHED_BYTES_MAX`].
+/// The bytes per permit of the semaphore that enforces [`UNFLUSHED_BYTES_MAX`].
 const PERMIT_BYTES: usize = 1 << 10;
 
-/// When an append counts as done.
+/// The point at which an append completes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlushMode {
-    /// After `fdatasync`. The default: acknowledged means on disk on a majority.
+    /// After `fdatasync` (the default), so an acknowledged entry is on the disks of a quorum.
     Sync,
-    /// After the write; the flush follows within 200 ms. A power cut of a majority can lose what was
-    /// acknowledged in that time; a node that still has it drops it when the others have gone on without it.
+    /// After the write; the flush follows within 200 ms. If a quorum loses power, entries
+    /// acknowledged in that window can be lost, and a node that still has them later truncates
+    /// them.
     Async,
 }
 
 impl FlushMode {
-    /// `sync` or `async`, as in configuration and status.
+    /// Returns `sync` or `async`, as used in the configuration and the node status.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Sync => "sync",
@@ -97,58 +97,59 @@ impl FlushMode {
     }
 }
 
-/// Term and index of an entry.
+/// The term and index of a log entry, ordered by term first (Raft thesis, section 3.6.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogPosition {
-    /// Term of the leader that wrote it.
+    /// The term of the leader that created the entry.
     pub term: u64,
-    /// Position in the log, from 0.
+    /// The log index, starting at 0.
     pub index: u64,
 }
 
-/// A Raft vote as it is kept on disk.
+/// The persisted form of a Raft vote.
 pub type VoteRecord = raftmq_proto::raftmq::Vote;
 
-/// Who a node is. Lives in the same file as its vote, so that neither outlives the other.
+/// The identity of a node. It shares a file with the vote, so neither can be lost alone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
-    /// Drawn at random when the directory is first used: tells an emptied disk from a restart.
+    /// A random id of the data directory, which distinguishes a wiped disk from a restart.
     pub volume_id: u64,
-    /// Drawn at random when the group was created; 0: not known yet.
+    /// A random id assigned when the broker group was created, or 0 if not known yet.
     pub group_id: u64,
-    /// Whether the group counts on what this volume holds. Otherwise the node has to join before it
-    /// may answer any Raft message.
+    /// Whether the group relies on this volume's data. If not, the node must join the group before
+    /// it responds to any Raft RPC.
     pub is_member: bool,
-    /// Whether its group has other nodes, which hold the same entries.
+    /// Whether the group has other nodes that replicate the log.
     pub has_others: bool,
-    /// Rises after each restart, and hourly. The membership records it, which exposes an older copy of the volume.
+    /// A counter incremented after each restart and hourly. The membership records it to detect a
+    /// stale copy of the volume.
     pub epoch: u64,
 }
 
 impl Identity {
-    /// The volume as members know it.
+    /// Returns the volume id as recorded in the membership.
     pub(crate) fn volume(&self) -> String {
         format!("{:016x}", self.volume_id)
     }
 }
 
-/// Called when the disk can no longer be trusted. Must not return control to normal work.
+/// A callback for unrecoverable disk errors. It must not let the node resume normal operation.
 pub type FatalHandler = Arc<dyn Fn(&io::Error) + Send + Sync>;
 
-/// Where and how to keep the log.
+/// The configuration of a [`CommitLog`].
 #[derive(Clone)]
 pub struct LogConfig {
-    /// Directory of the segments; made if missing.
+    /// The segment directory, which is created if missing.
     pub directory: PathBuf,
-    /// This node; a segment of another node is refused.
+    /// The id of this node. Segments of other nodes are rejected.
     pub node_id: u64,
-    /// Hash of cluster and group; a segment of another group is refused.
+    /// The hash of the cluster and group names. Segments of other groups are rejected.
     pub group_hash: u64,
-    /// When an append counts as done.
+    /// The point at which an append completes.
     pub flush: FlushMode,
-    /// Whether other nodes hold the same entries, as far as it is configured: see [`CommitLog::can_rejoin`].
+    /// Whether other replicas are configured, from which this node can recover lost entries.
     pub can_rejoin: bool,
-    /// What to do when a write or flush fails.
+    /// The callback for a failed write or flush.
     pub on_fatal: FatalHandler,
 }
 
@@ -161,7 +162,7 @@ impl LogConfig {
 
 #[cfg(test)]
 impl LogConfig {
-    /// For a node whose group has others.
+    /// Returns the configuration of a node in a multi-node group.
     pub(crate) fn for_test(directory: impl Into<PathBuf>) -> Self {
         Self {
             directory: directory.into(),
@@ -174,20 +175,20 @@ impl LogConfig {
     }
 }
 
-/// What a log lacks although this node may have acknowledged or promised it.
+/// The loss of entries that this node may have acknowledged, or of a vote that it may have cast.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Loss {
-    /// Damage in the newest entries, or in the vote.
+    /// The active segment or the meta file is corrupt.
     #[error("{} is corrupt at offset {offset}: {what}", path.display())]
     Corrupt {
-        /// The damaged file.
+        /// The corrupt file.
         path: PathBuf,
-        /// Where in it.
+        /// The file offset of the corruption.
         offset: u64,
-        /// What is wrong there.
+        /// A description of the corruption.
         what: String,
     },
-    /// A file with entries or votes is gone.
+    /// The newest segment or the meta file is missing.
     #[error("{} is missing", path.display())]
     Missing {
         /// The missing file.
@@ -195,65 +196,65 @@ pub enum Loss {
     },
 }
 
-/// Why a log could not be opened.
+/// An error opening the commit log.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Something is gone that this node may have acknowledged or promised.
+    /// Acknowledged entries or the vote may be lost, and there is no replica to recover from.
     #[error(
-        "{0}. Nothing was changed. This group has no other node that could supply what is lost: restore the \
-         data directory from a backup, or see what `raftmq cluster recover` can save"
+        "{0}; nothing was changed. This group has no other replica to recover from: restore the \
+         data directory from a backup, or salvage it with `raftmq cluster recover`"
     )]
     Lost(Loss),
-    /// A file of another version of the program.
+    /// A file has an unsupported format version.
     #[error(
-        "{} has format version {version}, which raftmq {VERSION} cannot read: another version wrote it. Nothing was \
-         changed. Start that version again",
+        "{} has format version {version}, which raftmq {VERSION} cannot read; nothing was \
+         changed. Run the version that wrote it",
         path.display()
     )]
     OtherVersion {
         /// The file.
         path: PathBuf,
-        /// Its format version.
+        /// The format version of the file.
         version: u8,
     },
-    /// The files of another node or group.
+    /// A segment belongs to another node or broker group.
     #[error(
-        "{} belongs to another group or node (it names node {node_id}). Nothing was changed. Start each node with its \
-         own data_dir, node_id, group and cluster. If its data is lost and its group has other nodes, an empty data_dir \
-         is enough",
+        "{} belongs to another group or node (written by node {node_id}); nothing was changed. \
+         Start each node with its own data_dir, node_id, group and cluster. A node that lost its \
+         data can start with an empty data_dir if its group has other nodes",
         path.display()
     )]
     Foreign {
         /// The file.
         path: PathBuf,
-        /// The node it names.
+        /// The node id in the segment header.
         node_id: u64,
     },
-    /// The disk did not answer.
-    #[error("could not open the commit log: {0}")]
+    /// An I/O operation failed.
+    #[error("failed to open the commit log: {0}")]
     Io(#[from] io::Error),
 }
 
-/// Handle of the commit log. Cheap to clone; the writer thread ends with the last handle.
+/// A cheaply cloneable handle to the log. The writer thread exits when the last one is dropped.
 #[derive(Clone)]
 pub struct CommitLog {
     shared: Arc<Shared>,
     operations: raftmq_env::task::Sender<Operation>,
     unflushed: Arc<Semaphore>,
     waits: Arc<Mutex<Waits>>,
-    /// Index after the last entry whose append is done.
+    /// The index after the last entry whose append has completed.
     flushed_next: Arc<watch::Sender<u64>>,
 }
 
-/// What readers and the writer share.
+/// State shared between the readers and the writer thread.
 struct Shared {
     config: LogConfig,
     view: RwLock<View>,
-    /// Last index whose frame is in a file, plus one.
+    /// The index after the last entry that has been written to a file.
     written_next: AtomicU64,
-    /// Closed segments that were read lately, by first index.
+    /// Recently read closed segments, keyed by first index.
     open: Mutex<LruCache<u64, Arc<Segment>>>,
-    /// Whole segments that were found without an intact footer, by first index. The writer makes it again.
+    /// The first indexes of complete segments whose footer the writer must rebuild.
     without_footer: Mutex<BTreeSet<u64>>,
     /// See [`CommitLog::may_lack_end`].
     may_lack_end: Arc<AtomicBool>,
@@ -262,10 +263,10 @@ struct Shared {
 }
 
 impl CommitLog {
-    /// Opens the log, cutting off an incomplete last write.
+    /// Opens the log and truncates a torn write at its end.
     ///
     /// # Errors
-    /// See [`OpenError`]. Nothing was changed then.
+    /// Returns an [`OpenError`] and leaves the log unchanged if it cannot be used.
     pub fn open(config: LogConfig) -> Result<Self, OpenError> {
         let named = |error| with_path(&config.directory, error);
         raftmq_env::fs::create_dir_all(&config.directory).map_err(named)?;
@@ -293,7 +294,7 @@ impl CommitLog {
             config,
         });
         let last = match written_next.checked_sub(1) {
-            // A purged one need not be there: the log may continue after lost entries.
+            // A purged entry may be absent, because the log can continue after a gap.
             Some(index) if meta.purged.is_none_or(|purged| purged.index < index) => {
                 let frames = shared.read_file(index, index + 1, 0).map_err(io::Error::from)?;
                 frames.first().map(|(frame, _)| LogPosition { term: frame.term, index })
@@ -314,36 +315,33 @@ impl CommitLog {
         })
     }
 
-    /// The vote last stored.
+    /// Returns the most recently stored vote.
     pub fn vote(&self) -> Option<VoteRecord> {
         self.shared.view.read().meta.vote
     }
 
-    /// Who this node is.
+    /// Returns the identity of this node.
     pub fn identity(&self) -> Identity {
         self.shared.view.read().meta.identity
     }
 
-    /// Whether other nodes hold the same entries. If so, a log that lacks entries it may have acknowledged
-    /// opens as that of a new node, which has to join before it takes part in anything.
+    /// Returns whether other nodes replicate this log. If so, a node that lost acknowledged entries
+    /// takes a new identity and must rejoin before it participates in Raft.
     pub(crate) fn can_rejoin(&self) -> bool {
         self.shared.view.read().meta.can_rejoin(&self.shared.config)
     }
 
-    /// Whether entries that this node has acknowledged may be gone from the end of this log without a trace.
+    /// Returns whether acknowledged entries may have been lost undetectably from the log's end.
     pub(crate) fn may_lack_end(&self) -> bool {
         self.shared.may_lack_end.load(Ordering::Acquire)
     }
 
-    /// Whether the disk is full: nothing is stored or acknowledged before it has room again.
+    /// Returns whether the disk is full, which blocks all writes and acknowledgements.
     pub(crate) fn waits_for_room(&self) -> bool {
         self.shared.waits_for_room.load(Ordering::Relaxed)
     }
 
-    /// Notes that nothing is missing from the end of this log, as other nodes have confirmed.
-    ///
-    /// # Errors
-    /// The disk's.
+    /// Durably records that other nodes have confirmed that the end of this log is complete.
     pub(crate) async fn note_whole(&self) -> io::Result<()> {
         let shared = self.shared.clone();
         let note = move || -> io::Result<()> {
@@ -355,40 +353,40 @@ impl CommitLog {
         raftmq_env::task::spawn_blocking(note).await.map_err(io::Error::other)?
     }
 
-    /// Raises the epoch of the volume durably.
+    /// Durably increments the volume epoch.
     pub(crate) async fn raise_epoch(&self) -> io::Result<()> {
         self.change_meta(|meta| meta.identity.epoch += 1).await
     }
 
-    /// Makes `identity` durable.
+    /// Persists `identity`.
     ///
     /// # Errors
-    /// The log is failing; the process is about to end.
+    /// Returns an error if the log writer has failed, which is fatal.
     pub async fn store_identity(&self, identity: Identity) -> io::Result<()> {
         self.change_meta(|meta| meta.identity = identity).await
     }
 
-    /// The last entry Raft no longer knows.
+    /// Returns the last entry that Raft has purged. Its bytes may still be readable.
     pub fn purged(&self) -> Option<LogPosition> {
         self.shared.view.read().meta.purged
     }
 
-    /// The first entry that Raft still knows, or the next one if Raft knows no entry.
+    /// Returns the index after the last purged entry, or 0 if nothing was purged.
     pub(crate) fn raft_first(&self) -> u64 {
         self.purged().map_or(0, |purged| purged.index + 1)
     }
 
-    /// The last entry, or the purged one if no entry follows it.
+    /// Returns the position of the last entry, or the purged position if no entry follows it.
     pub fn last(&self) -> Option<LogPosition> {
         self.shared.view.read().last
     }
 
-    /// Index after the last entry.
+    /// Returns the index after the last entry.
     pub(crate) fn next_index(&self) -> u64 {
         self.shared.view.read().next_index()
     }
 
-    /// First index whose entry can still be read. Equal to the next index when the log is empty.
+    /// Returns the first readable index, or the next index if the log is empty.
     pub fn message_first(&self) -> u64 {
         let view = self.shared.view.read();
         let in_file = view.first_segment();
@@ -396,77 +394,76 @@ impl CommitLog {
         in_file.or(in_memory).unwrap_or_else(|| view.next_index())
     }
 
-    /// Bytes of all segments on disk.
+    /// Returns the total size of the segment files.
     pub fn disk_bytes(&self) -> u64 {
         let view = self.shared.view.read();
         let closed: u64 = view.closed.values().sum();
         closed + view.active.as_ref().map_or(0, |active| active.frames_end())
     }
 
-    /// Bytes of appends that are not durable yet, each rounded up to whole KiB.
+    /// Returns the size of the appends that are not durable yet, each rounded up to whole KiB.
     pub fn unflushed_bytes(&self) -> usize {
         UNFLUSHED_BYTES_MAX - self.unflushed.available_permits() * PERMIT_BYTES
     }
 
-    /// Bytes of the entries after `index`, as far as they are in memory.
+    /// Returns the size of the entries after `index`, counting only the in-memory tail.
     pub fn bytes_after(&self, index: u64) -> usize {
         let view = self.shared.view.read();
         let later = view.tail.iter().rev().take_while(|frame| frame.position.index > index);
         later.map(|frame| frame.bytes.len()).sum()
     }
 
-    /// Bytes of the newest entries, which are kept in memory.
+    /// Returns the size of the in-memory tail.
     pub(crate) fn tail_bytes(&self) -> usize {
         self.shared.view.read().tail_bytes
     }
 
-    /// Waits until the entry at `index` is on this node's disk, as `done` of its append tells.
+    /// Waits until the append of the entry at `index` has completed; see [`FlushMode`].
     pub async fn wait_flushed(&self, index: u64) {
         if *self.flushed_next.borrow() <= index {
-            // The sender lives as long as this handle.
+            // This cannot fail, because `self` owns the sender.
             let _ = self.flushed_next.subscribe().wait_for(|next| *next > index).await;
         }
     }
 
-    /// Waits until everything that was written so far is on this node's disk, whatever the flush mode.
+    /// Flushes all previous appends to disk, regardless of the flush mode.
     ///
     /// # Errors
-    /// The log is failing.
+    /// Returns an error if the log writer has failed.
     pub async fn flush(&self) -> io::Result<()> {
         self.perform(Change::Flush).await
     }
 
-    /// Returns the index ranges of the closed files, oldest first. A range includes a gap that follows its file.
+    /// Returns the index range of each closed segment, including any gap after it, oldest first.
     pub fn closed_segments(&self) -> Vec<Range<u64>> {
         self.shared.view.read().closed_ranges().collect()
     }
 
-    /// Makes `vote` durable.
+    /// Persists `vote`, so that the node never votes twice in a term (Raft thesis, section 3.8).
     ///
     /// # Errors
-    /// The log is failing; the process is about to end.
+    /// Returns an error if the log writer has failed, which is fatal.
     pub async fn store_vote(&self, vote: VoteRecord) -> io::Result<()> {
         self.change_meta(|meta| meta.vote = Some(vote)).await
     }
 
-    /// Makes durable that nobody gets a vote of this node in `term` after a restart. Votes in that
-    /// term then wait for no flush of their own, and an election is over within the time-outs of Raft
-    /// however slow the disk is.
+    /// Durably records that this node grants no vote in `term` after a restart. Votes in that term
+    /// then need no flush, so an election completes within Raft's timeouts even on a slow disk.
     ///
     /// # Errors
-    /// The log is failing; the process is about to end.
+    /// Returns an error if the log writer has failed, which is fatal.
     pub async fn reserve_term(&self, term: u64) -> io::Result<()> {
         self.perform(Change::ReserveTerm { term }).await
     }
 
-    /// Appends whole frames, consecutive and after the last entry. They are readable on return;
-    /// `done` runs when they are durable. Waits while too many bytes are on their way to the disk.
+    /// Appends encoded frames, waiting while too many bytes are unflushed. The frames are readable
+    /// on return, and `done` runs once they are durable.
     ///
     /// # Errors
-    /// The log is failing, or the frames do not follow the last entry.
+    /// Returns an error if the log writer has failed or the frames do not follow the last entry.
     ///
     /// # Cancel safety
-    /// Cancel safe: nothing was appended when the future is dropped before it is ready.
+    /// If the future is dropped before it completes, nothing is appended.
     pub async fn append(
         &self,
         frames: Vec<(LogPosition, Bytes)>,
@@ -499,7 +496,7 @@ impl CommitLog {
             waits.lock().end_oldest();
             drop(permit);
             if let (Some(next), Ok(())) = (next, &result) {
-                // Callbacks run newest first, so a newer one may be there already.
+                // Callbacks run newest first, so the index must not move backwards.
                 flushed_next.send_if_modified(|known| {
                     let is_newer = next > *known;
                     *known = next.max(*known);
@@ -511,15 +508,16 @@ impl CommitLog {
         self.submit(Operation::Append { frames, done: Box::new(done) })
     }
 
-    /// Drops every entry after `index` (exclusive; `None`: all entries), durably on return.
+    /// Durably removes all entries after `index`, or every entry for `None`. A follower does this
+    /// when its log conflicts with the leader's (Raft thesis, section 3.5).
     ///
     /// # Errors
-    /// The log is failing.
+    /// Returns an error if the entry at `index` is unreadable or the log writer has failed.
     pub async fn truncate_after(&self, index: Option<u64>) -> io::Result<()> {
         let from_index = index.map_or(0, |index| index + 1);
         assert!(
             from_index >= self.raft_first(),
-            "a truncation at {from_index} would drop purged entries"
+            "truncating at {from_index} would remove purged entries"
         );
         if self.last().is_none_or(|last| last.index < from_index) {
             return Ok(());
@@ -535,30 +533,29 @@ impl CommitLog {
             view.last = last.or(view.meta.purged);
         }
         self.perform(Change::Truncate { from_index }).await?;
-        // Appends before this are done, and none after it has begun.
+        // All earlier appends have completed, and no later append has started.
         self.flushed_next.send_replace(from_index);
         Ok(())
     }
 
-    /// Notes that Raft no longer needs entries up to `position` (inclusive). Bytes stay.
+    /// Records that Raft no longer needs the entries up to and including `position`. No data is
+    /// deleted.
     ///
     /// # Errors
-    /// The log ends before `position`, or is failing.
+    /// Returns an error if the log ends before `position` or the log writer has failed.
     pub async fn purge(&self, position: LogPosition) -> io::Result<()> {
         if self.last().is_none_or(|last| last.index < position.index) {
             return Err(io::Error::other(format!(
-                "the log ends at {:?} and cannot be purged up to {position:?}",
+                "cannot purge up to {position:?}: the log ends at {:?}",
                 self.last()
             )));
         }
         self.change_meta(|meta| meta.purged = meta.purged.max(Some(position))).await
     }
 
-    /// Continues the log after `position`, which a snapshot covers. If the log does not have that entry, it drops its
-    /// entries from `keep_before` on, and has a gap. It can be repeated after a crash.
-    ///
-    /// # Errors
-    /// The log is failing.
+    /// Continues the log after `position`, the last entry of an installed snapshot. If the log does
+    /// not contain that entry, it is truncated from `keep_before`, leaving a gap (compare Raft
+    /// thesis, section 5.1). This is idempotent, so it can be retried after a crash.
     pub(crate) async fn reset_after(
         &self,
         position: LogPosition,
@@ -578,19 +575,13 @@ impl CommitLog {
         Ok(())
     }
 
-    /// Moves the start of Raft's part of the log to the entry after `position`, even backwards.
-    ///
-    /// # Errors
-    /// The log is failing.
+    /// Sets the purged position. Unlike [`Self::purge`], this can also move it backwards.
     pub(crate) async fn begin_after(&self, position: Option<LogPosition>) -> io::Result<()> {
         self.change_meta(|meta| meta.purged = position).await
     }
 
-    /// Takes a new volume id, because the log has lost entries that this node acknowledged. The node must then join
-    /// its group again as a learner.
-    ///
-    /// # Errors
-    /// The log is failing.
+    /// Assigns a new volume id after acknowledged entries were lost. The node must rejoin as a
+    /// learner, because it cannot safely keep its identity (Raft thesis, section 3.8).
     pub(crate) async fn give_up_identity(&self) -> io::Result<()> {
         metrics::counter!("raftmq_log_lost_total").increment(1);
         self.change_meta(|meta| {
@@ -600,31 +591,28 @@ impl CommitLog {
         .await
     }
 
-    /// Returns whether a closed file begins with `first_index`.
+    /// Returns whether a closed segment starts at `first_index`.
     pub(crate) fn has_file(&self, first_index: u64) -> bool {
         self.shared.view.read().closed.contains_key(&first_index)
     }
 
-    /// Returns the first index of the first file that begins after `index`.
+    /// Returns the first index of the first segment that starts after `index`.
     pub(crate) fn file_after(&self, index: u64) -> Option<u64> {
         self.shared.view.read().file_after(index)
     }
 
-    /// Returns the entries that a file which replaces the one with `index` must hold, including gaps on both sides of
-    /// `index`. It closes the file if it is the active one.
-    ///
-    /// # Errors
-    /// The log is failing.
+    /// Closes the segment that holds `index` if it is active. Returns the entries that a
+    /// replacement file must contain, including any gap around `index`.
     pub(crate) async fn prepare_replacement(&self, index: u64) -> io::Result<Range<u64>> {
         self.perform(Change::Close { index }).await?;
-        // This is read first. If the writer has gone on since, it has created a file.
+        // Load this before the view: if the writer advances in between, it creates a new file.
         let written_next = self.shared.written_next.load(Ordering::Acquire);
         let view = self.shared.view.read();
         let start = view.closed.range(..=index).next_back().map_or(0, |(first, _)| *first);
         Ok(start..view.file_after(index).unwrap_or(written_next))
     }
 
-    /// Creates a file for the entries from `first_index` on in `directory`, for [`Self::insert`].
+    /// Creates a segment file in `directory`, to be filled and passed to [`Self::insert`].
     pub(crate) fn stage(
         &self,
         directory: &std::path::Path,
@@ -634,18 +622,15 @@ impl CommitLog {
         StagedSegment::create(directory, header)
     }
 
-    /// Moves the finished file at `path` into the log, replacing the one that begins with the same entry.
-    ///
-    /// # Errors
-    /// The log is failing.
+    /// Moves a finished staged file into the log, replacing the segment with the same first index.
     pub(crate) async fn insert(&self, path: PathBuf) -> io::Result<()> {
         self.perform(Change::Insert { path }).await
     }
 
-    /// Deletes closed segments that end before `index` (exclusive).
+    /// Deletes the closed segments that contain only entries before `index`, which must be purged.
     ///
     /// # Errors
-    /// The log is failing.
+    /// Returns an error if the log writer has failed.
     pub async fn delete_before(&self, index: u64) -> io::Result<()> {
         // A snapshot covers the purged entries, so they have been applied.
         assert!(index <= self.raft_first(), "entries before {index} are not purged yet");
@@ -688,7 +673,7 @@ impl Shared {
         self.view.read().active.clone()
     }
 
-    /// Only the writer calls this, in the order of its operations.
+    /// Sets `written_next`. After startup, only the writer calls this, in operation order.
     fn note_written_before(&self, index: u64) {
         self.written_next.store(index, Ordering::Release);
     }
@@ -725,7 +710,7 @@ mod tests {
         let log = open(directory.path());
         let vote = VoteRecord { term: 2, node_id: 2, committed: false };
         let frame = format::encode_frame(1, 0, format::FrameKind::Normal, &[1; 500]);
-        // Every write to it finds no room.
+        // Every write to `/dev/full` fails with `ENOSPC`.
         let fill = |name: &str| {
             let path = directory.path().join(name);
             std::os::unix::fs::symlink("/dev/full", &path).unwrap();
@@ -740,7 +725,7 @@ mod tests {
         while !log.waits_for_room() {
             tokio::task::yield_now().await;
         }
-        assert!(flushed.try_recv().is_err() && !voted.is_finished(), "not stored yet");
+        assert!(flushed.try_recv().is_err() && !voted.is_finished(), "writes must block");
         std::fs::remove_file(segment).unwrap();
         std::fs::remove_file(meta).unwrap();
         assert!(flushed.await.unwrap());
@@ -751,7 +736,7 @@ mod tests {
         assert_eq!((log.next_index(), log.vote()), (1, Some(vote)));
     }
 
-    /// What was read lately is kept in memory, up to a limit in bytes.
+    /// The entry cache has a byte limit, so a cached frame must not pin a larger buffer.
     #[tokio::test]
     async fn a_small_entry_does_not_keep_its_neighbours_in_memory() {
         let directory = tempfile::tempdir().unwrap();
@@ -792,7 +777,7 @@ mod tests {
         assert!(matches!(read(damaged), Err(ReadError::Corrupt { .. })));
     }
 
-    /// Only damage is repaired. After any other error the leader ends, since a follower needs the entry.
+    /// Only corruption is repaired. Any other error stops a leader whose follower needs the entry.
     #[tokio::test]
     async fn what_happens_to_files_while_the_log_is_open_counts_as_damage() {
         let directory = tempfile::tempdir().unwrap();
@@ -808,15 +793,15 @@ mod tests {
         let closed = log.closed_segments()[1].start;
         log.read(closed).unwrap();
         file(closed).set_len(100).unwrap();
-        assert!(is_damaged(closed), "the file is cut off");
+        assert!(is_damaged(closed), "the file is truncated");
 
         let active = log.shared.active().unwrap().first_index;
         let length_at = format::SEGMENT_HEADER_BYTES + 8;
         file(active).write_all_at(&(1_u32 << 20).to_le_bytes(), length_at).unwrap();
-        assert!(is_damaged(active + 1), "the entry before it seems to end after the file");
+        assert!(is_damaged(active + 1), "the preceding entry's length exceeds the file");
     }
 
-    /// The first entry after the lost ones was replaced, or was not on the disk when the power went.
+    /// The first entry after the gap was truncated, or was not flushed before a power failure.
     #[tokio::test]
     async fn a_log_opens_that_ends_with_lost_entries_and_an_empty_segment() {
         let directory = tempfile::tempdir().unwrap();
@@ -831,7 +816,7 @@ mod tests {
         assert_eq!(open(directory.path()).last(), Some(applied));
     }
 
-    /// A log that was cut off after an entry looks whole.
+    /// Without the checkpoint, a log truncated at an entry boundary appears complete.
     #[tokio::test]
     async fn a_member_whose_mark_is_lost_may_lack_entries_until_others_have_told() {
         let directory = tempfile::tempdir().unwrap();
@@ -850,7 +835,7 @@ mod tests {
         assert!(!open(directory.path()).may_lack_end());
     }
 
-    /// It looks like one that lacks a page after a power cut.
+    /// A corrupt entry with a zeroed page is indistinguishable from a torn write.
     #[tokio::test]
     async fn a_member_with_a_damaged_entry_that_has_an_empty_page_may_lack_entries() {
         let directory = tempfile::tempdir().unwrap();
@@ -869,11 +854,11 @@ mod tests {
         for _ in 0..2 {
             let log = open(directory.path());
             assert_eq!((log.last().unwrap().index, log.may_lack_end()), (ENTRIES - 1, true));
-            assert_eq!(log.identity(), identity, "it gives up its vote");
+            assert_eq!(log.identity(), identity, "the node must keep its identity");
         }
     }
 
-    /// A follower has closed a damaged segment for its repair when the leader replaces the end of it.
+    /// A follower closes a corrupt segment for repair, and the leader then overwrites its end.
     #[tokio::test]
     async fn the_end_of_a_closed_segment_can_be_cut_off() {
         let directory = tempfile::tempdir().unwrap();
@@ -882,10 +867,10 @@ mod tests {
         log.truncate_after(Some(ENTRIES - 2)).await.unwrap();
         let identity = log.identity();
         drop(log);
-        assert_eq!(open(directory.path()).identity(), identity, "it takes that for a loss");
+        assert_eq!(open(directory.path()).identity(), identity, "truncation is not data loss");
     }
 
-    /// Usually because its file belongs to another user.
+    /// The usual cause is a file owned by another user.
     #[tokio::test]
     async fn a_closed_segment_that_cannot_be_opened_can_be_replaced() {
         let (directory, place) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());

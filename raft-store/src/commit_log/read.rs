@@ -1,4 +1,4 @@
-//! Reads entries: the newest from memory, others from their segment.
+//! The read path of the commit log: the in-memory tail first, then the segment files.
 
 use std::io;
 use std::ops::Range;
@@ -17,14 +17,14 @@ use super::segment;
 use super::segment::ReadError;
 use super::segment::Segment;
 
-/// A segment, and the indexes that belong into it.
+/// A segment and the index range that it should cover.
 type SegmentOf = (Range<u64>, Arc<Segment>);
 
 impl CommitLog {
-    /// The frame of `index`.
+    /// Returns the encoded frame at `index`. This may block on disk I/O.
     ///
     /// # Errors
-    /// See [`ReadError`].
+    /// Returns a [`ReadError`] if the entry is absent or corrupt, or if the read fails.
     pub fn read(&self, index: u64) -> Result<Bytes, ReadError> {
         if let Some(frame) = self.read_newest(index) {
             return Ok(frame);
@@ -36,24 +36,24 @@ impl CommitLog {
         frames.into_iter().next().map(|(_, raw)| alone(raw)).ok_or(ReadError::Absent { index })
     }
 
-    /// The frames of the first of the ascending `indexes`, as far as one read of a file covers them. Stops before a frame
-    /// that cannot be read: [`Self::read`] reports why.
+    /// Returns the frames for as many of the ascending `indexes` as one file read covers. It stops
+    /// before an unreadable frame, for which [`Self::read`] reports the error.
     pub(crate) fn read_neighbours(&self, indexes: &[u64]) -> Vec<Bytes> {
         let segment = indexes.first().and_then(|first| self.shared.segment_of(*first).ok()?);
         let frames = segment.map(|(_, segment)| segment.read_neighbours(indexes));
         frames.into_iter().flatten().map(alone).collect()
     }
 
-    /// The frame of one of the newest entries, which are in memory.
+    /// Returns the encoded frame at `index` if it is in the in-memory tail.
     pub(crate) fn read_newest(&self, index: u64) -> Option<Bytes> {
         self.shared.view.read().tail_frame(index).map(|frame| frame.bytes.clone())
     }
 
-    /// Returns consecutive frames from `start` on, up to `end` (exclusive) or the end of the log.
-    /// It stops after about `bytes_max`, or before a frame that cannot be read.
+    /// Returns the consecutive frames in `start..end`. It stops after about `bytes_max`, at the end
+    /// of the log, or before an unreadable frame.
     ///
     /// # Errors
-    /// The frame of `start` cannot be read, although the log reaches it.
+    /// Returns a [`ReadError`] if `start` is before the end of the log but cannot be read.
     pub fn read_range(
         &self,
         start: u64,
@@ -67,7 +67,7 @@ impl CommitLog {
             let more = match self.read_tail(next, end, budget)? {
                 Some(more) => more,
                 None => match self.shared.read_file(next, end, budget) {
-                    // The next call reports it.
+                    // Return the intact frames now; the next read reports the error.
                     Err(_) if !frames.is_empty() => break,
                     more => more?,
                 },
@@ -79,10 +79,7 @@ impl CommitLog {
         Ok(frames)
     }
 
-    /// Like [`Self::read_range`], but never blocks the calling thread: reads files on another one.
-    ///
-    /// # Errors
-    /// See [`ReadError`].
+    /// Like [`Self::read_range`], but reads files on the blocking thread pool.
     pub(crate) async fn fetch_range(
         &self,
         start: u64,
@@ -98,7 +95,7 @@ impl CommitLog {
             .map_err(io::Error::other)?
     }
 
-    /// The same from memory; `None` when `start` is not there.
+    /// Reads a range from the in-memory tail. Returns `None` if `start` is not cached.
     fn read_tail(
         &self,
         start: u64,
@@ -121,7 +118,7 @@ impl CommitLog {
         if frames.is_empty() {
             return Ok(None);
         }
-        // Checked when they were encoded or received.
+        // The checksums were computed or verified when the frames were encoded or received.
         let decoded = frames.into_iter().map(|raw| {
             let frame = format::decode_checked_frame(&mut raw.clone()).map_err(io::Error::other)?;
             Ok((frame, raw))
@@ -129,10 +126,10 @@ impl CommitLog {
         decoded.collect::<Result<_, ReadError>>().map(Some)
     }
 
-    /// Term and index of the entry at `index`.
+    /// Returns the term and index of the entry at `index`.
     ///
     /// # Errors
-    /// See [`ReadError`].
+    /// Returns a [`ReadError`] if the entry is absent or corrupt, or if the read fails.
     pub fn position(&self, index: u64) -> Result<LogPosition, ReadError> {
         {
             let view = self.shared.view.read();
@@ -147,8 +144,8 @@ impl CommitLog {
         Ok(LogPosition { term, index })
     }
 
-    /// Returns the first index in `range` for which no file has a frame. It reads only footers, so
-    /// it finds neither corrupt frames nor placeholders.
+    /// Returns the first index in `range` that no file covers. It reads only footers, so it detects
+    /// neither corrupt frames nor placeholders.
     pub(crate) fn first_gap(&self, range: Range<u64>) -> Option<u64> {
         let mut next = range.start;
         while next < range.end {
@@ -162,8 +159,8 @@ impl CommitLog {
         None
     }
 
-    /// Returns the first index in `range` that needs a repair: a gap, or an entry that an earlier repair
-    /// could not obtain. It reads only headers and footers.
+    /// Returns the first index in `range` that needs repair: a gap, or an entry that an earlier
+    /// repair could not fetch. It reads only headers and footers.
     pub(crate) fn first_missing(&self, range: Range<u64>) -> Option<u64> {
         let marked = || {
             let (_, segment) = self.shared.segment_of(range.start).ok()??;
@@ -172,7 +169,7 @@ impl CommitLog {
         self.first_gap(range.clone()).or_else(marked)
     }
 
-    /// Reads frames from a file even if they are in memory, for a scrub. See [`Self::read_range`].
+    /// Reads frames from one segment file, bypassing the in-memory tail, for scrubbing and repair.
     pub(crate) fn read_file(
         &self,
         start: u64,
@@ -182,7 +179,7 @@ impl CommitLog {
         self.shared.read_file(start, end, bytes_max)
     }
 
-    /// Returns the intact entries of this node's file that begins with `first_index`, if it has one.
+    /// Returns the intact entries of the local segment that starts at `first_index`, if any.
     pub(crate) fn salvage(&self, first_index: u64) -> Vec<(Frame, Bytes)> {
         let segment = self.shared.segment_of(first_index).ok().flatten();
         let segment = segment.filter(|(entries, _)| entries.start == first_index);
@@ -193,18 +190,18 @@ impl CommitLog {
     }
 }
 
-/// Copies a small frame: it was read with its neighbours, and would keep them in memory.
+/// Copies a small frame so that it does not pin the larger read buffer in memory.
 fn alone(frame: Bytes) -> Bytes {
     if (frame.len() as u64) < format::MARK_BYTES { Bytes::copy_from_slice(&frame) } else { frame }
 }
 
-/// Whether this node cannot open its own file, although the disk works. Another node can still supply the content.
+/// Returns whether a file is inaccessible on a healthy disk, which a repair from a peer can fix.
 fn is_barred(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::IsADirectory)
 }
 
 impl Shared {
-    /// Returns at least one frame of the file that holds `start`; see [`Segment::read_range`].
+    /// Reads at least one frame from the segment that holds `start`; see [`Segment::read_range`].
     pub(super) fn read_file(
         &self,
         start: u64,
@@ -223,7 +220,7 @@ impl Shared {
         Err(ReadError::Corrupt { path: segment.path.clone(), offset: segment.frames_end(), error })
     }
 
-    /// The segment that holds `index`, and the indexes that belong into it.
+    /// Returns the segment that holds `index`, opening it if necessary.
     pub(super) fn segment_of(&self, index: u64) -> Result<Option<SegmentOf>, ReadError> {
         let range = {
             let view = self.view.read();
@@ -259,7 +256,7 @@ impl Shared {
                 let error = FrameError::Missing { index };
                 Err(ReadError::Corrupt { path, offset: 0, error })
             }
-            // Retention was faster.
+            // Retention deleted the segment concurrently.
             Err(_) => Ok(None),
         }
     }

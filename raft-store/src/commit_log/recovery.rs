@@ -1,13 +1,13 @@
-//! Opens a log at start and decides what it holds.
+//! Crash recovery of the commit log at startup.
 //!
-//! The directory is the list of segments: a segment begins with the index in its name and ends where the
-//! next one begins. Only the last one, which is active, is read, so a start takes no longer with more data.
-//! An incomplete last write, which nobody was told about, is cut off.
+//! Each segment starts at the index in its file name and ends where the next one starts. Only the
+//! active segment is scanned, so startup time does not grow with the log; `segments` later detects
+//! and repairs corrupt or missing closed segments. A torn write was never acknowledged and is
+//! truncated.
 //!
-//! Anything else that is missing or damaged in the active segment may have been acknowledged: a majority
-//! may have counted on it. Such a node must not vote or answer appends as before. If its group has other
-//! nodes ([`Meta::can_rejoin`]), it takes a new identity and joins again; otherwise the start fails
-//! and nothing is changed. Corrupt and missing closed segments are found later, and repaired by `segments`.
+//! Any other data lost from the active segment may have counted toward a quorum, so the node must
+//! not vote or accept appends under its old identity (Raft thesis, section 3.8). If it has peers
+//! ([`Meta::can_rejoin`]), it rejoins with a new identity. Otherwise startup fails without changes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -39,21 +39,21 @@ use raftmq_env::fs::File;
 use raftmq_env::fs::FileExt;
 use raftmq_env::fs::OpenOptions;
 
-/// Bytes written again at once.
+/// The chunk size for rewriting the unsynced end of the active segment.
 const WRITE_AGAIN_BYTES: u64 = 1 << 20;
-/// Ending of the copy that is kept of a damaged active segment.
+/// The file extension of the copy that is kept of a corrupt active segment.
 pub(crate) const DAMAGED: &str = "damaged";
 
-/// What a log holds at start.
+/// The state of the log after recovery.
 pub(super) struct Recovered {
     pub(super) meta: Meta,
     pub(super) closed: BTreeMap<u64, u64>,
     pub(super) active: Option<Segment>,
-    /// The synced mark of a member is lost. Without it, a log that was cut off after an entry looks whole.
+    /// Whether a member lost its flush checkpoint, so that a truncated log could appear complete.
     pub(super) may_lack_end: bool,
 }
 
-/// Opens what lies in the directory of `config`.
+/// Recovers the log in the configured directory.
 pub(super) fn recover(config: &LogConfig) -> Result<Recovered, OpenError> {
     let directory = &config.directory;
     let synced = SyncedMark::load(directory)?.unwrap_or_default();
@@ -69,7 +69,7 @@ pub(super) fn recover(config: &LogConfig) -> Result<Recovered, OpenError> {
         let path = directory.join(segment::file_name(first_index));
         let file = OpenOptions::new().read(true).write(true).open(&path);
         let file = file.map_err(|error| with_path(&path, error))?;
-        // Noted as soon as its header is durable.
+        // The meta file records a segment only after its header is durable.
         let is_noted =
             meta.and_then(|it| it.newest_segment).is_some_and(|newest| first_index <= newest);
         if is_noted && file.metadata()?.len() < SEGMENT_HEADER_BYTES {
@@ -105,7 +105,7 @@ pub(super) fn recover(config: &LogConfig) -> Result<Recovered, OpenError> {
     if let Some(active) = &active {
         write_again(active, &synced)?;
     }
-    // Names, too: of the active segment, and of the file with the vote.
+    // Also persist the directory entries of the active segment and the meta file.
     File::open(directory)?.sync_all()?;
     if meta.identity.is_member {
         remove_damaged_copies(directory)?;
@@ -115,8 +115,8 @@ pub(super) fn recover(config: &LogConfig) -> Result<Recovered, OpenError> {
     Ok(Recovered { meta, closed, active, may_lack_end })
 }
 
-/// Makes the segments in `directory`, whose last entry is at `last`, the log of a new group with one
-/// member. A snapshot must cover all entries.
+/// Turns the segments in `directory`, which end at `last`, into the log of a new single-node group.
+/// A snapshot must cover all entries.
 pub(crate) fn adopt(directory: &Path, group_id: u64, last: LogPosition) -> io::Result<()> {
     let identity =
         Identity { volume_id: rand::random(), group_id, is_member: true, ..Identity::default() };
@@ -124,7 +124,7 @@ pub(crate) fn adopt(directory: &Path, group_id: u64, last: LogPosition) -> io::R
     Meta { vote: None, purged: Some(last), identity, newest_segment }.store(directory)
 }
 
-/// Every segment file by first index, as if it were closed.
+/// Returns the size of every segment file, keyed by first index.
 fn list(directory: &Path) -> io::Result<BTreeMap<u64, u64>> {
     let mut segments = BTreeMap::new();
     for (first_index, path) in segment::files(directory)? {
@@ -134,7 +134,7 @@ fn list(directory: &Path) -> io::Result<BTreeMap<u64, u64>> {
     Ok(segments)
 }
 
-/// What is missing although this node has acknowledged or promised it.
+/// Detects a missing meta file or a missing newest segment.
 fn missing(directory: &Path, meta: Option<&Meta>, segments: &BTreeMap<u64, u64>) -> Option<Loss> {
     let path = match meta {
         None if segments.is_empty() => return None,
@@ -149,8 +149,8 @@ fn missing(directory: &Path, meta: Option<&Meta>, segments: &BTreeMap<u64, u64>)
     Some(Loss::Missing { path })
 }
 
-/// Opens the active segment up to its last intact frame. The error tells what is damaged in front of
-/// which, if it may have been acknowledged.
+/// Opens the active segment up to its last intact frame. Also returns a `Loss` if data after that
+/// frame may have been acknowledged.
 fn open_active(
     directory: &Path,
     path: PathBuf,
@@ -166,8 +166,8 @@ fn open_active(
         Err(NextFrameError::Frame(FrameError::OtherVersion { version })) => {
             return Err(OpenError::OtherVersion { path, version });
         }
-        // Closed, but the next one was not created. Believed only where the frames end: a message may end with what
-        // looks like a footer.
+        // The segment was closed, but its successor was not created. Trust a footer only where the
+        // frames end, because a message body can imitate one.
         Err(NextFrameError::Frame(_)) if has_footer_at(&file, length, extent.frames_end)? => {
             file.set_len(extent.frames_end)?;
         }
@@ -183,14 +183,15 @@ fn open_active(
             let torn = !synced.reaches(first_index, extent.frames_end + 1)
                 && (!is_followed || format::lacks_page(&rest, extent.frames_end));
             if torn && is_followed {
-                // Or damaged since its flush, which the mark may not know: the page may always have been empty.
+                // The frame may instead contain a zeroed page legitimately and have been corrupted
+                // after a flush that the checkpoint does not cover yet.
                 SyncedMark::lose(directory)?;
             }
             if torn {
                 tracing::warn!(
                     path = %path.display(), offset = extent.frames_end,
                     cut_bytes = length - extent.frames_end, %error,
-                    "cutting off an incomplete last write that was never acknowledged"
+                    "truncating an unacknowledged torn write"
                 );
                 file.set_len(extent.frames_end)?;
                 file.sync_data()?;
@@ -201,7 +202,7 @@ fn open_active(
     }
     let gone = synced.reaches(first_index, extent.frames_end + 1);
     if what.is_none() && gone {
-        what = Some(format!("frames were synced up to offset {} and are gone", synced.offset));
+        what = Some(format!("frames synced up to offset {} are missing", synced.offset));
     }
     let damage = what.map(|what| {
         let (path, offset) = (path.clone(), extent.frames_end);
@@ -214,9 +215,8 @@ fn has_footer_at(file: &File, length: u64, offset: u64) -> io::Result<bool> {
     Ok(segment::read_footer(file, length)?.is_some_and(|footer| footer.frames_end == offset))
 }
 
-/// Makes this a node that holds the intact beginning of the log and has promised nothing.
-///
-/// Cuts the damage off, after copying the file: the copy goes when the group has taken the node back.
+/// Assigns a new, non-member identity and truncates the active segment to its intact prefix. A copy
+/// of the corrupt file is kept until the node has rejoined its group.
 fn give_up_identity(
     directory: &Path,
     known: Meta,
@@ -225,12 +225,12 @@ fn give_up_identity(
 ) -> io::Result<Meta> {
     tracing::error!(
         %what,
-        "the log lacks entries that this node may have acknowledged: it joins its group again as a learner"
+        "acknowledged log entries may be lost; this node joins its group again as a learner"
     );
     metrics::counter!("raftmq_log_lost_total").increment(1);
     let meta = Meta {
         identity: Identity { volume_id: rand::random(), is_member: false, ..known.identity },
-        // What is left must not get lost unnoticed, either.
+        // Keep tracking the newest segment, so that a further loss is also detected.
         newest_segment: active.map(|active| active.first_index),
         ..known
     };
@@ -239,12 +239,12 @@ fn give_up_identity(
         && active.file.metadata()?.len() > active.frames_end()
     {
         if let Err(error) = fs::copy(&active.path, active.path.with_extension(DAMAGED)) {
-            tracing::warn!(%error, "could not keep a copy of the damaged segment");
+            tracing::warn!(%error, "failed to keep a copy of the corrupt segment");
         }
         active.file.set_len(active.frames_end())?;
         active.file.sync_data()?;
     }
-    // It speaks of frames that are gone.
+    // The checkpoint covers frames that no longer exist.
     super::synced::SyncedFile::open(directory, Arc::default())?.forget()?;
     Ok(meta)
 }
@@ -259,11 +259,10 @@ fn remove_damaged_copies(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes and flushes again what the active segment holds after the synced mark.
+/// Rewrites and syncs the part of the active segment after the flush checkpoint.
 ///
-/// A process that was killed leaves bytes in the page cache that no flush has covered, and after a
-/// failed flush they even count as clean there, so that another flush would do nothing.
-/// From here on they count as written by this node.
+/// A killed process leaves unflushed data in the page cache, which the node now treats as durable.
+/// After a failed flush those pages are marked clean, so a sync alone would not write them.
 fn write_again(segment: &Segment, synced: &SyncedMark) -> io::Result<()> {
     let length = segment.file.metadata()?.len();
     let mut offset = if synced.reaches(segment.first_index, 0) { synced.offset } else { 0 };
@@ -276,8 +275,8 @@ fn write_again(segment: &Segment, synced: &SyncedMark) -> io::Result<()> {
     segment.file.sync_data()
 }
 
-/// Whether the node went down while it created this segment: a header is flushed before the first frame
-/// follows, so a file without an intact header and without frames never held any.
+/// Returns whether the node crashed while creating this segment. The header is synced before the
+/// first frame, so a file with neither an intact header nor frames never held an entry.
 fn was_never_used(file: &File, first_index: u64) -> io::Result<bool> {
     let length = file.metadata()?.len();
     if length < SEGMENT_HEADER_BYTES {
@@ -301,7 +300,7 @@ pub(super) fn read_header(file: &File) -> io::Result<Result<SegmentHeader, Heade
     }
 }
 
-/// Refuses a file of another node or group, or of another version.
+/// Rejects a segment of another node, group or format version, and rewrites a corrupt header.
 fn check_header(
     file: &File,
     path: &Path,
@@ -315,21 +314,21 @@ fn check_header(
         Err(HeaderError::OtherVersion { version }) => {
             Err(OpenError::OtherVersion { path, version })
         }
-        // The name tells the first index, and each frame its own.
+        // The file name gives the first index, and each frame stores its own index.
         Err(HeaderError::Damaged) => {
-            tracing::warn!(path = %path.display(), "writing the damaged header of a segment again");
+            tracing::warn!(path = %path.display(), "rewriting a corrupt segment header");
             let first_index = segment::index_in_name(&path).unwrap_or_default();
             Ok(file.write_all_at(&config.header(first_index, group_id).encode(), 0)?)
         }
     }
 }
 
-/// Whether the segment in `file` is that of another node or group. A damaged header says nothing.
+/// Returns whether the segment belongs to another node or group; `false` if its header is corrupt.
 pub(super) fn is_foreign(file: &File, config: &LogConfig, group_id: u64) -> io::Result<bool> {
     Ok(read_header(file)?.is_ok_and(|header| !is_of(&header, config, group_id)))
 }
 
-/// Whether this node wrote the segment for its present group. An id of 0 means: not known yet.
+/// Returns whether this node wrote the segment for its current group. `group_id` is 0 if unknown.
 fn is_of(header: &SegmentHeader, config: &LogConfig, group_id: u64) -> bool {
     header.has_owner_of(&config.header(header.first_index, group_id))
 }

@@ -1,12 +1,8 @@
-//! One segment file: where its frames lie, reading and writing them.
+//! A single segment file and its sparse index.
 //!
-//! The last segment of a log is active and takes frames; all others are closed and never change. A closed
-//! one is a name in the directory until somebody reads it: [`Segment::open`].
-//!
-//! Invariants: frames are consecutive in log index; what a reader gets has a correct checksum; a file
-//! that was deleted stays readable for the holders of its [`Segment`].
-//!
-//! Not here: deciding when to close or delete a segment (`writer`, retention).
+//! Only the last (active) segment accepts appends; the writer decides when to close or delete one.
+//! Closed segments are opened lazily. Frames have consecutive indexes, reads verify checksums, and
+//! a deleted file stays readable through an existing [`Segment`].
 
 use std::io;
 use std::path::Path;
@@ -31,35 +27,34 @@ use raftmq_env::fs::FileExt;
 use raftmq_env::fs::OpenOptions;
 use raftmq_env::sync::RwLock;
 
-/// What Linux says of a bad sector.
+/// The error number that Linux returns for a bad sector.
 const EIO: i32 = 5;
 
-/// An open segment file and the places of its frames.
+/// An open segment file.
 #[derive(Debug)]
 pub(super) struct Segment {
     pub(super) first_index: u64,
     pub(super) path: PathBuf,
     pub(super) file: File,
     extent: RwLock<Extent>,
-    /// Held shared during reads and exclusively during a truncation, after which the same place may
-    /// hold another frame.
+    /// Excludes reads during a truncation, after which an offset may hold a different frame.
     cutting: RwLock<()>,
 }
 
-/// How far the frames of a segment reach.
+/// The sparse index and the end position of a segment.
 #[derive(Clone, Debug)]
 pub(super) struct Extent {
     marks: Vec<Mark>,
-    /// File offset after the last frame.
+    /// The file offset after the last frame.
     pub(super) frames_end: u64,
-    /// Index after the last frame.
+    /// The log index after the last frame.
     pub(super) next_index: u64,
     /// Whether the last frame seals the segment. Only known for the active segment.
     is_sealed: bool,
 }
 
 impl Segment {
-    /// Creates an empty segment in `directory`, durably.
+    /// Durably creates an empty segment in `directory`.
     pub(super) fn create(directory: &Path, header: SegmentHeader) -> io::Result<Self> {
         let path = directory.join(file_name(header.first_index));
         let file =
@@ -75,8 +70,8 @@ impl Segment {
         Self { first_index, path, file, extent: RwLock::new(extent), cutting: RwLock::default() }
     }
 
-    /// Opens a closed segment, and tells whether it has a footer. If that is missing or damaged, reads the frames
-    /// instead, up to the first damage.
+    /// Opens a closed segment and returns whether its footer is intact. If it is not, the index is
+    /// rebuilt by scanning up to the first corrupt frame.
     pub(super) fn open(path: PathBuf) -> io::Result<(Self, bool)> {
         let file = OpenOptions::new().read(true).write(true).open(&path)?;
         let length = file.metadata()?.len();
@@ -85,7 +80,7 @@ impl Segment {
         let extent = match footer {
             Some(footer) => Extent::from(footer),
             None => {
-                tracing::warn!(path = %path.display(), "reading a segment whose footer is damaged");
+                tracing::warn!(path = %path.display(), "corrupt segment footer; scanning frames");
                 let mut extent = Extent::empty(index_in_name(&path).unwrap_or_default());
                 let scanned = extent.scan(&file, length);
                 if let Err(NextFrameError::Io(error)) = scanned {
@@ -105,7 +100,7 @@ impl Segment {
         self.extent.read().frames_end
     }
 
-    /// Writes consecutive frames after the last one. The caller syncs.
+    /// Appends consecutive frames. The caller must sync the file.
     pub(super) fn append(&self, frames: &[(u64, Bytes)]) -> io::Result<()> {
         let mut offset = self.frames_end();
         for (_, frame) in frames {
@@ -119,13 +114,13 @@ impl Segment {
         Ok(())
     }
 
-    /// Returns whether the frame of `index` is the next one that belongs into this file.
+    /// Returns whether the segment is unsealed and `index` is its next index.
     pub(super) fn accepts(&self, index: u64) -> bool {
         let extent = self.extent.read();
         !extent.is_sealed && extent.next_index == index
     }
 
-    /// Writes the footer, after which the segment takes no more frames. The caller syncs.
+    /// Writes the footer, after which no frames may be appended. The caller must sync the file.
     pub(super) fn close(&self) -> io::Result<()> {
         let extent = self.extent.read();
         let footer = Footer {
@@ -136,16 +131,16 @@ impl Segment {
         self.file.write_all_at(&footer.encode(), extent.frames_end)
     }
 
-    /// Writes the footer of a closed segment again.
+    /// Rewrites the footer of a closed segment.
     pub(super) fn restore_footer(&self) -> io::Result<()> {
         self.file.set_len(self.frames_end())?;
         self.close()
     }
 
-    /// Cuts off every frame from `index` on, and the footer. The caller syncs.
+    /// Removes the frames from `index` on, and the footer. The caller must sync the file.
     pub(super) fn truncate(&self, index: u64) -> Result<(), ReadError> {
         let _alone = self.cutting.write();
-        assert!(index <= self.next_index(), "a truncation at {index} would extend the segment");
+        assert!(index <= self.next_index(), "truncating at {index} would extend the segment");
         let offset = self.offset_of(index)?;
         let mut extent = self.extent.write();
         self.file.set_len(offset)?;
@@ -156,8 +151,8 @@ impl Segment {
         Ok(())
     }
 
-    /// Frames with index `start..end` (end exclusive), whole and checked, until about `bytes_max` but
-    /// never without the first. Indexes after the last frame are left out.
+    /// Returns the verified frames in `start..end` that this segment holds. It stops after about
+    /// `bytes_max`, but not before the first frame.
     pub(super) fn read_range(
         &self,
         start: u64,
@@ -180,7 +175,7 @@ impl Segment {
             let (frame, raw) = match next {
                 Ok(Some(next)) => next,
                 Ok(None) => break,
-                // The next call reports it.
+                // Return the intact frames now; the next read reports the error.
                 Err(_) if !frames.is_empty() => break,
                 Err(error) => return Err(self.unreadable(offset, error)),
             };
@@ -207,7 +202,7 @@ impl Segment {
         frames.collect()
     }
 
-    /// File offset of the frame of `index`, or where it would be appended.
+    /// Returns the file offset of the frame at `index`, or the offset where it would be appended.
     fn offset_of(&self, index: u64) -> Result<u64, ReadError> {
         let (from, to) = self.extent.read().span(index, index + 1);
         let mut reader = FrameReader::new(&self.file, from, to);
@@ -237,7 +232,7 @@ impl Extent {
         Self { marks: Vec::new(), frames_end, next_index: first_index, is_sealed: false }
     }
 
-    /// Notes every frame of `file`, up to the first damage or `length`.
+    /// Indexes the frames of `file` up to offset `length` or the first corrupt frame.
     pub(super) fn scan(&mut self, file: &File, length: u64) -> Result<(), NextFrameError> {
         let mut reader = FrameReader::new(file, self.frames_end, length);
         while let Some((frame, raw)) = reader.next()? {
@@ -250,9 +245,9 @@ impl Extent {
         Ok(())
     }
 
-    /// Notes a frame after the last one; sets a mark when the last mark is far enough away.
+    /// Records an appended frame, adding an index point every `MARK_BYTES`.
     fn note_frame(&mut self, index: u64, frame: &[u8]) {
-        assert_eq!(index, self.next_index, "frames of a segment are consecutive");
+        assert_eq!(index, self.next_index, "segment frames must be consecutive");
         if self.marks.last().is_none_or(|mark| self.frames_end - mark.1 >= MARK_BYTES) {
             self.marks.push((index, self.frames_end));
         }
@@ -261,7 +256,7 @@ impl Extent {
         self.next_index = index + 1;
     }
 
-    /// File offsets between which the frames `start..end` lie, both at the beginning of a frame.
+    /// Returns frame-aligned file offsets that enclose the frames `start..end`.
     fn span(&self, start: u64, end: u64) -> (u64, u64) {
         let after = self.marks.partition_point(|mark| mark.0 <= start);
         let from = after.checked_sub(1).map_or(SEGMENT_HEADER_BYTES, |mark| self.marks[mark].1);
@@ -281,7 +276,7 @@ impl From<Footer> for Extent {
     }
 }
 
-/// The footer of a segment file of `length` bytes; `None` without an intact one.
+/// Reads the footer of a file of `length` bytes. Returns `None` if it is missing or corrupt.
 pub(super) fn read_footer(file: &File, length: u64) -> io::Result<Option<Footer>> {
     let Some(tail_start) = length.checked_sub(Footer::TAIL_BYTES as u64) else {
         return Ok(None);
@@ -300,13 +295,12 @@ pub(super) fn read_footer(file: &File, length: u64) -> io::Result<Option<Footer>
     }
 }
 
-/// Whether the file has lost bytes: the disk cannot read a sector, or somebody has truncated the file.
+/// Returns whether `error` indicates lost data: a bad sector or a truncated file.
 pub(super) fn is_damage(error: &io::Error) -> bool {
     error.raw_os_error() == Some(EIO) || error.kind() == io::ErrorKind::UnexpectedEof
 }
 
-/// Returns the intact frames of the segment file at `path`, whatever else is corrupt in it. Sectors
-/// that the disk cannot read count as corrupt.
+/// Returns all intact frames of a segment file, skipping corrupt frames and bad sectors.
 pub(crate) fn salvage(path: &Path) -> io::Result<Vec<(Frame, Bytes)>> {
     Ok(salvage_with_offsets(path)?.into_iter().map(|(_, frame)| frame).collect())
 }
@@ -335,12 +329,12 @@ pub(super) fn salvage_with_offsets(path: &Path) -> io::Result<Vec<(u64, (Frame, 
         .collect())
 }
 
-/// Name of the segment file that begins with `first_index`.
+/// Returns the file name of the segment that starts at `first_index`.
 pub(crate) fn file_name(first_index: u64) -> String {
     format!("{first_index:020}.log")
 }
 
-/// The segment files in `directory` with their first indexes, the oldest first.
+/// Lists the segment files in `directory` with their first indexes, oldest first.
 pub(crate) fn files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut files = Vec::new();
     for item in fs::read_dir(directory)? {
@@ -353,41 +347,41 @@ pub(crate) fn files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     Ok(files)
 }
 
-/// The index in the name of a segment file, or `None` for another file.
+/// Parses the first index from a segment's file name. Returns `None` for other files.
 pub(super) fn index_in_name(path: &Path) -> Option<u64> {
     let name = path.file_name()?.to_str()?.strip_suffix(".log")?;
     (name.len() == 20).then(|| name.parse().ok())?
 }
 
-/// Why an entry could not be read.
+/// An error reading a log entry.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The log does not hold this index: retention deleted it, or it was never written.
-    #[error("the log does not hold index {index}")]
+    /// The entry was deleted by retention or was never written.
+    #[error("log entry {index} does not exist")]
     Absent {
-        /// The index asked for.
+        /// The requested index.
         index: u64,
     },
-    /// The bytes on disk are damaged. They are never skipped or served; see `segments`.
+    /// The data on disk is corrupt. It is never served or skipped; `segments` repairs it.
     #[error("{} is corrupt at offset {offset}: {error}", path.display())]
     Corrupt {
-        /// The damaged file.
+        /// The corrupt file.
         path: PathBuf,
-        /// Where in it the damaged frame begins.
+        /// The file offset of the corrupt frame.
         offset: u64,
-        /// What is wrong there.
+        /// The kind of corruption.
         error: FrameError,
     },
-    /// The entry is not on this disk, and the object store or a peer could not supply it for now.
+    /// The entry is not on the local disk, and fetching it from the object store or a peer failed.
     #[error("{0}")]
     Remote(String),
-    /// The disk did not answer.
-    #[error("could not read the commit log: {0}")]
+    /// An I/O operation failed.
+    #[error("failed to read the commit log: {0}")]
     Io(#[from] io::Error),
 }
 
 impl ReadError {
-    /// Returns the same error for another reader.
+    /// Copies the error for another reader; `io::Error` is not `Clone`.
     pub(crate) fn duplicate(&self) -> Self {
         match self {
             Self::Absent { index } => Self::Absent { index: *index },

@@ -1,4 +1,4 @@
-//! A segment file that is written outside the log, by a repair or a recovery.
+//! Segment files that a repair or an offline recovery writes outside the live log.
 
 use std::io;
 use std::path::Path;
@@ -15,35 +15,33 @@ use super::segment::Segment;
 pub(crate) struct StagedSegment(Segment, SegmentHeader);
 
 impl StagedSegment {
-    /// Creates the file in `directory`, replacing one with the same first index.
+    /// Creates the file in `directory`, overwriting any file with the same first index.
     pub(crate) fn create(directory: &Path, header: SegmentHeader) -> io::Result<Self> {
         Segment::create(directory, header).map(|segment| Self(segment, header))
     }
 
-    /// Returns the index of the frame that must be appended next.
     pub(crate) fn next_index(&self) -> u64 {
         self.0.next_index()
     }
 
-    /// Appends frames that follow the last one.
     pub(crate) fn append(&self, frames: &[(Frame, Bytes)]) -> io::Result<()> {
         let frames = frames.iter().map(|(frame, raw)| (frame.index, raw.clone()));
         self.0.append(&Vec::from_iter(frames))
     }
 
-    /// Appends placeholders up to `end` (exclusive). The segment ends before `segment_end`.
+    /// Appends placeholders up to `end` (exclusive). One at `segment_end - 1` seals the segment.
     pub(crate) fn fill(&self, end: u64, segment_end: u64) -> io::Result<()> {
         let placeholder = |index| Frame::placeholder(index, index + 1 == segment_end);
         (self.next_index()..end).try_for_each(|index| self.append(&[placeholder(index)]))
     }
 
-    /// Records the first entry that no source supplied, so that the repair resumes after a restart.
+    /// Records the first unavailable entry, so that the repair resumes after a restart.
     pub(crate) fn mark_incomplete(&self, first_missing: u64) -> io::Result<()> {
         let header = SegmentHeader { first_missing: Some(first_missing), ..self.1 };
         self.0.file.write_all_at(&header.encode(), 0)
     }
 
-    /// Writes the footer, makes the file durable, and returns its path.
+    /// Writes the footer, syncs the file and returns its path.
     pub(crate) fn finish(self) -> io::Result<PathBuf> {
         self.0.close()?;
         self.0.file.sync_all()?;

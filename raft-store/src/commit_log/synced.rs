@@ -1,10 +1,11 @@
-//! The synced mark: how far the active segment was flushed, as last noted.
+//! The flush checkpoint: the offset up to which the active segment is known to be durable.
 //!
-//! Written after each flush, itself without a flush: it may be older than the truth, never newer.
-//! Where frames are taken away, it is forgotten first, and that is flushed. So is a new file: a member without one has
-//! lost it, and maybe the end of its log as well.
-//! It tells a torn tail from damaged acknowledged frames. 24 bytes, little-endian: first index of
-//! the segment (8), offset (8), CRC32C of the 16 bytes (4), zero (4).
+//! Recovery uses it to distinguish a torn write from corruption of acknowledged frames. It is
+//! written after each flush but not synced, so it can lag behind but is never ahead. It is durably
+//! reset on creation and before frames are removed, so a member without one has lost it, and
+//! possibly the end of its log too.
+//!
+//! Layout, little-endian: first index of the segment (8), offset (8), CRC32C of both (4), zero (4).
 
 use std::io;
 use std::path::Path;
@@ -21,7 +22,7 @@ use raftmq_env::fs::OpenOptions;
 
 const FILE_NAME: &str = "synced";
 
-/// Everything before `offset` in the segment of `first_index` is on disk.
+/// All bytes before `offset` in the segment that starts at `first_index` are durable.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SyncedMark {
     pub(super) first_index: u64,
@@ -29,7 +30,7 @@ pub(super) struct SyncedMark {
 }
 
 impl SyncedMark {
-    /// The noted mark; `None` when the file is missing or damaged.
+    /// Reads the checkpoint. Returns `None` if the file is missing or corrupt.
     pub(super) fn load(directory: &Path) -> io::Result<Option<Self>> {
         let path = directory.join(FILE_NAME);
         let bytes = match fs::read(&path) {
@@ -47,21 +48,21 @@ impl SyncedMark {
         Ok(Some(Self { first_index: number(0), offset: number(8) }))
     }
 
-    /// Empties the file, so that the end of the log counts as possibly lost until other nodes have told.
+    /// Empties the file, which marks the end of the log as unverified until peers confirm it.
     pub(super) fn lose(directory: &Path) -> io::Result<()> {
         File::create(directory.join(FILE_NAME))?.sync_all()
     }
 
-    /// Whether the segment of `first_index` was flushed up to `offset` (exclusive) or further.
+    /// Returns whether the segment starting at `first_index` was flushed at least up to `offset`.
     pub(super) fn reaches(&self, first_index: u64, offset: u64) -> bool {
         self.offset > 0 && self.first_index == first_index && self.offset >= offset
     }
 }
 
-/// Notes the mark.
+/// The write handle of the checkpoint file.
 pub(super) struct SyncedFile {
     file: File,
-    /// While this is set, no mark is written, so that the next start finds none either.
+    /// Suppresses writes while set, so that the checkpoint is still missing after a restart.
     is_lost: Arc<AtomicBool>,
 }
 
@@ -77,7 +78,7 @@ impl SyncedFile {
         Ok(synced)
     }
 
-    /// Forgets the mark, and waits until that is on disk: frames that it speaks of may go after this.
+    /// Durably resets the checkpoint, after which the frames that it covered may be removed.
     pub(super) fn forget(&self) -> io::Result<()> {
         self.note(SyncedMark::default())?;
         self.file.sync_data()

@@ -1,4 +1,4 @@
-//! The log as readers see it: which segments there are, and the newest entries.
+//! The in-memory state of the log that readers see: the segment list and the newest entries.
 
 use std::collections::BTreeMap;
 use std::collections::VecDeque;
@@ -11,17 +11,16 @@ use super::LogPosition;
 use super::meta::Meta;
 use super::segment::Segment;
 
-/// Recent frames kept in memory for replication and fresh reads. An idle node keeps them, too.
+/// The size limit of the tail cache for replication and recent reads. It is kept even when idle.
 const TAIL_BYTES_MAX: usize = 8 << 20;
 
-/// The log as readers see it.
 pub(super) struct View {
-    /// The size in bytes of each closed file, by first index. A file ends where the next one
-    /// begins, or earlier if the log has a gap.
+    /// The size in bytes of each closed segment, keyed by first index. A segment ends where the
+    /// next one starts, or earlier if the log has a gap.
     pub(super) closed: BTreeMap<u64, u64>,
-    /// Takes the next frames. `None` until there is one.
+    /// The segment that accepts appends. It is created on demand.
     pub(super) active: Option<Arc<Segment>>,
-    /// The newest frames, consecutive, ending with the last entry.
+    /// The newest frames, consecutive up to the last entry.
     pub(super) tail: VecDeque<TailFrame>,
     pub(super) tail_bytes: usize,
     pub(super) last: Option<LogPosition>,
@@ -40,7 +39,7 @@ impl View {
         self.last = Some(position);
     }
 
-    /// Forgets the oldest frames beyond the limit, never one that is not in a file yet.
+    /// Evicts the oldest frames above the size limit, but only if they have been written to a file.
     pub(super) fn trim_tail(&mut self, written_next: u64) {
         while self.tail_bytes > TAIL_BYTES_MAX {
             match self.tail.front() {
@@ -63,7 +62,7 @@ impl View {
         self.closed.keys().next().copied().or(active)
     }
 
-    /// Returns the first index of the first file that begins after `index`.
+    /// Returns the first index of the first segment that starts after `index`.
     pub(super) fn file_after(&self, index: u64) -> Option<u64> {
         let active = self.active.as_ref().map(|active| active.first_index);
         let closed = self.closed.range(index + 1..).next().map(|(first, _)| *first);
@@ -75,12 +74,12 @@ impl View {
         active.or(self.closed.keys().next_back().copied())
     }
 
-    /// Index after the last entry.
+    /// Returns the index after the last entry.
     pub(super) fn next_index(&self) -> u64 {
         self.last.map_or(0, |last| last.index + 1)
     }
 
-    /// Index after the last entry of the closed segments.
+    /// Returns the index after the last entry of the closed segments.
     fn closed_end(&self) -> u64 {
         self.active.as_ref().map_or_else(|| self.next_index(), |active| active.first_index)
     }

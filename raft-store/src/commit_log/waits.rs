@@ -1,4 +1,4 @@
-//! How long appends wait for the disk.
+//! Flush latency tracking, which lets a leader detect that its disk is slow.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -7,35 +7,34 @@ use raftmq_env::time::Instant;
 
 use super::CommitLog;
 
-/// How long a wait for the disk tells something about the next one.
+/// The lifetime of the typical latency estimate.
 const USUAL_WAIT_KEPT: Duration = Duration::from_secs(5);
-/// Longer, so that a leader forgets how slow its disk was before the others forget the same of theirs.
+/// Outlives the typical estimate, so a leader's own slow samples expire before its peers' do.
 const LONGEST_WAIT_KEPT: Duration = Duration::from_secs(10);
 
-/// How long appends wait until they are durable.
 #[derive(Default)]
 pub(super) struct Waits {
-    /// When each append began that is not durable yet, oldest first.
+    /// The start times of the appends that are not durable yet, oldest first.
     pub(super) since: VecDeque<Instant>,
-    /// What most of the recent ones took, and when the last one ended.
+    /// The typical recent latency and the time of its last update.
     usual: Option<(Duration, Instant)>,
-    /// The longest recent one, and when it ended.
+    /// The maximum recent latency and the time at which it was measured.
     longest: Option<(Duration, Instant)>,
 }
 
 impl CommitLog {
-    /// How long the oldest append has been waiting for its flush. Zero when none waits.
+    /// Returns the age of the oldest unflushed append, or zero if there is none.
     pub fn oldest_unflushed(&self) -> Duration {
         self.waits.lock().since.front().map_or(Duration::ZERO, Instant::elapsed)
     }
 
-    /// How long most appends of the last seconds waited for their flush, about. Single slow ones among
-    /// quick ones hardly count. Zero when there were none.
+    /// Estimates the typical flush latency, damping outliers. Returns zero after 5 s without
+    /// appends.
     pub fn usual_wait(&self) -> Duration {
         recent(self.waits.lock().usual, USUAL_WAIT_KEPT)
     }
 
-    /// The longest that an append has waited for its flush in the last seconds, or is waiting now.
+    /// Returns the maximum flush latency of about the last 10 s, including pending appends.
     pub fn longest_wait(&self) -> Duration {
         let longest = self.waits.lock().longest;
         recent(longest, LONGEST_WAIT_KEPT).max(self.oldest_unflushed())
@@ -54,7 +53,7 @@ impl Waits {
     }
 }
 
-/// A wait, unless it ended longer ago than `kept`.
+/// Returns the sampled latency, or zero if the sample is older than `kept`.
 fn recent(wait: Option<(Duration, Instant)>, kept: Duration) -> Duration {
     wait.filter(|(_, ended)| ended.elapsed() < kept).map_or(Duration::ZERO, |(wait, _)| wait)
 }

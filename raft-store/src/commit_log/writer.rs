@@ -1,15 +1,12 @@
-//! The one writer of the commit log: appends, votes, truncations and purges in one order.
+//! The writer thread, which executes appends, votes, truncations and purges in submission order.
 //!
-//! A thread of its own takes everything that waits, writes it, and calls `fdatasync` once for all of
-//! it (group commit). Callbacks run after the flush that covers them, the newest first.
+//! It writes all queued appends, calls `fdatasync` once (group commit), and then runs the
+//! callbacks. A segment is durably created before it receives frames, and synced before its
+//! successor does.
 //!
-//! Invariants: a segment is created durably (file, then directory) before a frame goes into it; a
-//! closed segment is synced before its successor takes frames; after a failed write or flush nothing
-//! is ever acknowledged again: the fatal handler ends the process, since the kernel has dropped the
-//! dirty pages and a second flush would claim success. Only a write to a full disk is repeated until there is room;
-//! everything else waits for it.
-//!
-//! Not here: what to append (Raft), reading.
+//! A write to a full disk is retried until it succeeds, blocking all later operations. Any other
+//! failed write or flush stops all acknowledgements and calls the fatal handler: the kernel has
+//! dropped the dirty pages, so a retried flush would falsely report success.
 
 use std::io;
 use std::ops::Range;
@@ -37,41 +34,41 @@ use raftmq_env::fs::File;
 use raftmq_env::task::Worker;
 use raftmq_env::time::Instant;
 
-/// Operations that may wait for the writer. Appends are bounded in bytes as well, by the log.
+/// The capacity of the writer's queue. `CommitLog` also limits pending appends by size.
 pub(super) const QUEUE_LENGTH: usize = 4096;
-/// With `flush = async`: longest time between a write and its flush.
+/// The interval between flushes with `flush = async`.
 const ASYNC_FLUSH_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Called once with the outcome of an operation.
+/// The completion callback of an operation.
 pub(super) type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// What the writer is asked for.
+/// A request to the writer thread.
 pub(super) enum Operation {
-    /// Writes frames. Those that come together become durable with one flush.
+    /// Writes frames. Appends in the same batch share one flush.
     Append { frames: Vec<(u64, Bytes)>, done: Done },
-    /// Everything before it becomes durable first, so that the order on disk is the order of the calls.
+    /// Completes earlier appends first, so that the order on disk matches the submission order.
     Change { change: Change, done: Done },
 }
 
-/// Every operation but an append. It is durable when it is done.
+/// An operation other than an append. It is durable on completion.
 pub(super) enum Change {
     StoreMeta,
-    /// Flushes what was written, whatever the flush mode.
+    /// Flushes previous writes, regardless of the flush mode.
     Flush,
     /// See [`super::CommitLog::reserve_term`].
     ReserveTerm {
         term: u64,
     },
-    /// Drops every entry from this index on.
+    /// Removes all entries from `from_index` on.
     Truncate {
         from_index: u64,
     },
-    /// Drops every entry from `keep_before` on, and continues the log after `position`.
+    /// Removes all entries from `keep_before` on, and continues the log after `position`.
     Reset {
         position: LogPosition,
         keep_before: u64,
     },
-    /// Closes the active segment if it begins at or before this index.
+    /// Closes the active segment if it starts at or before `index`.
     Close {
         index: u64,
     },
@@ -79,16 +76,16 @@ pub(super) enum Change {
     Insert {
         path: PathBuf,
     },
-    /// Deletes whole segments that end before this index.
+    /// Deletes the closed segments that contain only entries before `index`.
     DeleteBefore {
         index: u64,
     },
 }
 
-/// State of the writer thread.
+/// The state of the writer thread.
 pub(super) struct Writer {
     shared: Arc<Shared>,
-    /// What the meta file holds.
+    /// The current contents of the meta file.
     stored: Meta,
     synced: SyncedFile,
     unsynced: bool,
@@ -98,7 +95,7 @@ pub(super) struct Writer {
 impl Worker for Writer {
     type Item = Operation;
 
-    /// Only while a late flush is due.
+    /// Wakes the idle thread only while an asynchronous flush is pending.
     fn idle_timeout(&self) -> Option<Duration> {
         self.unsynced.then_some(ASYNC_FLUSH_INTERVAL)
     }
@@ -149,21 +146,22 @@ impl Writer {
         Ok(())
     }
 
-    /// Makes footers again that were found damaged: without one, each reader that opens the segment reads all of it.
+    /// Rewrites corrupt footers, without which opening a segment scans the whole file.
     fn restore_footers(&self) {
         let segments = self.shared.without_footer.lock().clone();
         for first_index in segments {
             if let Err(error) = self.restore_footer(first_index) {
-                tracing::warn!(%error, first_index, "could not write the footer of a segment again");
+                tracing::warn!(%error, first_index, "failed to rewrite the segment footer");
             }
             self.shared.without_footer.lock().remove(&first_index);
         }
     }
 
     fn restore_footer(&self, first_index: u64) -> io::Result<()> {
-        // A truncation may have made it the active one.
+        // A truncation may have made the segment active again.
         let range = self.shared.view.read().closed_range_of(first_index);
-        // Only if it is still open: opening it reads all of it, and appends would wait. The next reader notes it again.
+        // Skip an evicted segment: reopening it scans the file and would block appends. The next
+        // reader schedules it again.
         let segment = self.shared.open.lock().get(&first_index).cloned();
         match (range, segment) {
             (Some(range), Some(segment)) if segment.next_index() == range.end => {
@@ -205,7 +203,7 @@ impl Writer {
         Ok(written)
     }
 
-    /// The segment that takes the frame of `index`: the active one, or a new one after a seal.
+    /// Returns the segment to append `index` to, rolling to a new one if necessary.
     fn active(&mut self, index: u64) -> io::Result<Arc<Segment>> {
         if let Some(active) = self.shared.active() {
             if active.accepts(index) {
@@ -218,7 +216,7 @@ impl Writer {
         let create = || Segment::create(&config.directory, header);
         let segment = Arc::new(self.shared.with_room(create)?);
         metrics::counter!("raftmq_log_segments_created_total").increment(1);
-        // Noted before the first frame comes in: from here on the file must not be missing.
+        // Record the segment before its first frame, so that recovery detects a missing file.
         self.shared.view.write().meta.newest_segment = Some(index);
         self.store_meta()?;
         self.shared.view.write().active = Some(segment.clone());
@@ -232,7 +230,6 @@ impl Writer {
         }
     }
 
-    /// Closes the active segment, if there is one.
     fn close_active(&mut self) -> io::Result<()> {
         let Some(active) = self.shared.active() else { return Ok(()) };
         if active.next_index() > active.first_index {
@@ -251,7 +248,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Stores what has changed, unless the file says enough already.
+    /// Persists the current metadata, unless the stored version already implies it.
     fn store_meta(&mut self) -> io::Result<()> {
         let meta = self.shared.view.read().meta;
         if self.stored.implies(&meta, self.shared.config.node_id) {
@@ -260,8 +257,8 @@ impl Writer {
         self.replace_meta(meta)
     }
 
-    /// Stores a vote for this node itself, which stands for election once in a term at most. So whatever
-    /// is forgotten in a crash, nobody gets a vote in `term` after it.
+    /// Persists a vote for this node in `term`. After a crash the node then grants no other vote in
+    /// that term, and it is a candidate at most once per term (Raft thesis, section 3.4).
     fn reserve_term(&mut self, term: u64) -> io::Result<()> {
         if self.stored.vote.is_some_and(|vote| vote.term >= term) {
             return Ok(());
@@ -277,7 +274,7 @@ impl Writer {
         Ok(())
     }
 
-    /// One flush for everything written so far, then the callbacks.
+    /// Syncs previous writes if the flush mode requires it, then runs their callbacks.
     fn flush(&mut self, flushed: &mut Vec<Done>, written_bytes: &mut u64) -> io::Result<()> {
         let due = match self.shared.config.flush {
             FlushMode::Sync => self.unsynced,
@@ -291,8 +288,8 @@ impl Writer {
             metrics::histogram!("raftmq_log_appends_per_flush").record(flushed.len() as f64);
             *written_bytes = 0;
         }
-        // Newest first: Raft then ignores the older ones. In the order of the appends, it would wait for a timer of 1 ms
-        // after the first before it handles the second.
+        // Complete the newest first, so that openraft ignores the older notifications. In append
+        // order, it would wait for a 1 ms timer between the first and the second.
         for done in flushed.drain(..).rev() {
             done(Ok(()));
         }
@@ -313,10 +310,10 @@ impl Writer {
         Ok(())
     }
 
-    /// The segment that holds `from_index` becomes the active one.
+    /// Removes all entries from `from_index` on. A segment that is cut short becomes active.
     fn truncate(&mut self, from_index: u64) -> io::Result<()> {
         self.shared.note_written_before(from_index);
-        // It may speak of a segment that is closed.
+        // Reset the checkpoint even if no segment is active: it may refer to a closed one.
         self.shared.with_room(|| self.synced.forget())?;
         let holds =
             |segment: &Segment| (segment.first_index..=segment.next_index()).contains(&from_index);
@@ -337,8 +334,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Notes which closed segment is the newest, before a later one goes: a power cut on the way, or soon
-    /// after, must not look as if acknowledged entries were missing.
+    /// Persists which segment is now the newest. This must precede deleting a later segment, or
+    /// recovery after a power failure would report acknowledged entries as missing.
     fn note_newest(&mut self) -> io::Result<()> {
         self.shared.with_room(|| self.synced.forget())?;
         {
@@ -352,16 +349,16 @@ impl Writer {
         self.truncate(keep_before.min(position.index))?;
         self.close_active()?;
         self.shared.note_written_before(position.index + 1);
-        // This comes last. After a crash before it, the next start repeats the reset.
+        // Persist this last, so that startup repeats the reset after an earlier crash.
         self.shared.view.write().meta.purged = Some(position);
         self.note_newest()
     }
 
     fn insert(&mut self, path: &Path) -> io::Result<()> {
-        let first_index = segment::index_in_name(path).expect("a staged file has a segment's name");
+        let first_index = segment::index_in_name(path).expect("a staged file has a segment name");
         if let Some(active) = self.shared.active().filter(|it| it.first_index <= first_index) {
             if active.next_index() > first_index {
-                // A truncation has made the old file active again, and it takes new entries.
+                // A truncation made the old file active again, and it is receiving new entries.
                 return remove_file_if_there(path);
             }
             self.close_active()?;
@@ -369,13 +366,13 @@ impl Writer {
         let directory = &self.shared.config.directory;
         let (bytes, to) =
             (fs::metadata(path)?.len(), directory.join(segment::file_name(first_index)));
-        // A file can only replace another file.
+        // `rename` cannot replace a directory with a file.
         if fs::metadata(&to).is_ok_and(|found| found.is_dir()) {
             fs::remove_dir_all(&to)?;
         }
         self.shared.with_room(|| fs::rename(path, &to))?;
         self.shared.view.write().closed.insert(first_index, bytes);
-        // New readers open the new file. Those under way finish with the old one.
+        // New readers open the new file, while reads in progress finish on the old one.
         self.shared.open.lock().pop(&first_index);
         File::open(directory)?.sync_all()
     }
@@ -385,8 +382,8 @@ impl Writer {
         last.map_or(Ok(()), |range| self.delete(0..range.end))
     }
 
-    /// Deletes closed segments that begin in `firsts`, one by one: a crash on the way must not leave a hole,
-    /// so those at the end of the log go from its end backwards.
+    /// Deletes the closed segments whose first index is in `firsts`. A suffix of the log is deleted
+    /// newest first, so that a crash cannot leave a gap.
     fn delete(&mut self, firsts: Range<u64>) -> io::Result<()> {
         let backwards = firsts.end == u64::MAX;
         let mut gone: Vec<u64> = {
@@ -415,7 +412,7 @@ impl Writer {
     }
 }
 
-/// Tells everybody who waits that nothing more will become durable.
+/// Fails all pending callbacks with a copy of `error`.
 fn fail_all(waiting: Vec<Done>, last: Option<Done>, error: io::Error) -> io::Error {
     for done in waiting.into_iter().chain(last) {
         done(Err(io::Error::new(error.kind(), error.to_string())));

@@ -1,4 +1,4 @@
-//! What a backup reads from a node: a snapshot and the log, including the remote segments.
+//! Serves the data for a backup: a snapshot and the log, including remote segments.
 
 use std::io;
 
@@ -16,14 +16,15 @@ use crate::segments::Sources;
 use crate::segments::Unavailable;
 
 impl RaftHandle {
-    /// Builds a snapshot and describes it in the only message of the returned stream. The node keeps
+    /// Builds a snapshot and describes it in the only message of the returned stream. The node
+    /// keeps
     /// the snapshot, and the log after it, until that stream is dropped.
     ///
     /// # Errors
-    /// This node lags or is cut off, or has no snapshot in time.
+    /// Fails if this node is not ready, for example because it lags, or if the snapshot times out.
     pub async fn begin_backup(&self) -> Result<ChunkStream<wire::BackupSource>, String> {
         let member = &self.member;
-        // A stale copy would count as the newest backup.
+        // A backup of a lagging node would be stale, yet count as the newest backup.
         let not_ready = member.status().not_ready;
         if !not_ready.is_empty() {
             return Err(not_ready);
@@ -53,10 +54,10 @@ impl RaftHandle {
         Ok(guarding(snapshot, source.await))
     }
 
-    /// Returns a file of a snapshot.
+    /// Streams a file of a snapshot.
     ///
     /// # Errors
-    /// The node no longer has the snapshot.
+    /// Returns `NotFound` if the snapshot was released or has no such file.
     pub fn read_backup_file(
         &self,
         request: &wire::ReadSnapshotFileRequest,
@@ -64,10 +65,10 @@ impl RaftHandle {
         self.member.read_snapshot_file(request)
     }
 
-    /// Returns the requested entries that are applied. Accepted losses come as placeholders.
+    /// Streams the requested entries up to the applied index. Accepted losses are placeholders.
     ///
     /// # Errors
-    /// This node is installing a snapshot.
+    /// Returns `Unavailable` while this node is installing a snapshot.
     pub fn read_backup_log(
         &self,
         request: wire::ReadLogRequest,
@@ -88,7 +89,8 @@ impl RaftHandle {
                     }
                     Err(error) => {
                         return Err(io::Error::other(format!(
-                            "{error} (see `raftmq cluster losses`; --skip-tiered makes a backup without old messages)"
+                            "{error} (see `raftmq cluster losses`; use --skip-tiered to back up \
+                             without tiered messages)"
                         )));
                     }
                 };

@@ -1,19 +1,19 @@
-//! How a node comes to its group, and makes sure that it still belongs to it.
+//! Creates or joins a group, and keeps verifying this node's membership. The leader's side is in
+//! `membership`.
 //!
-//! A node with an empty disk must not vote before it knows that nobody counts on what it has forgotten.
-//! It asks the other nodes of its configuration. If a group exists, it asks that group to take it in. If
-//! all of them are empty, too, the one with the lowest id creates a group. Each step can be repeated:
+//! A node with an empty disk may have forgotten votes and entries, so it must not vote until the
+//! group no longer relies on them (Raft thesis §3.8). It queries the configured peers and joins
+//! their group if one exists. If all peers are empty too, the lowest node id creates a group. Both
+//! steps can be retried:
 //!
-//! 1. The creator begins when no founder is a member or about to become one. It stores the id of the new
-//!    group, then its first entry, which names every founder with its volume. From then on it is a member.
-//!    Until another node has heard of the group, its creator can be lost without a trace, and the others
-//!    begin again.
-//! 2. Every other founder gets id and first entry from any member, and stores both before it votes. The
-//!    group then no longer depends on its creator, and a founder that comes later finds it.
+//! 1. The creator starts when no initial member belongs to a group or is joining one. It stores the
+//!    new group id, then the first entry, which lists each initial member with its volume, and
+//!    becomes a member. If it is lost before a peer joins, the other nodes start over.
+//! 2. Every other initial member gets the group id and the first entry from any member, and stores
+//!    both before it votes. The group then survives its creator, and late nodes can find it.
 //!
-//! A founder belongs to one group, and a group needs a majority of its founders: there is no second one.
-//!
-//! Not here: whom a group takes in (`membership`).
+//! Two groups cannot form: a node belongs to one group, and a group needs a quorum of the initial
+//! members.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -51,35 +51,34 @@ use crate::types::NodeId;
 use raftmq_env::time::Instant;
 use tonic::Status;
 
-/// Between two questions of a node that has just started.
+/// The interval between join attempts shortly after startup.
 const ASK_INTERVAL: Duration = Duration::from_millis(150);
-/// How long that lasts. A removed node must not keep its peers busy.
+/// The duration of fast polling. It is limited so that a removed node does not load its peers.
 const EAGER: Duration = Duration::from_secs(10);
-/// By when another founder has heard of a new group.
+/// The time in which another initial member is expected to discover a new group.
 const FIRST_JOIN: Duration = Duration::from_millis(500);
-/// The same later, and between two looks of a member whether all is as it should be.
+/// The interval between later join attempts, and between a member's routine checks.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// A member that hears nothing from a leader for this long asks whether it is still one.
+/// The time without leader contact after which a node verifies that it is still a member.
 const SILENCE: Duration = Duration::from_secs(3);
-/// Longest wait for the status of another node.
 pub(super) const ASK_TIMEOUT: Duration = Duration::from_secs(1);
-/// Size limit of a status: the node that answers may not belong to the group.
+/// The size limit of a status response, whose sender may not belong to the group.
 const STATUS_BYTES_MAX: usize = 64 << 10;
-/// How often a running node raises the epoch of its volume. A copy that was taken while the node ran is recognized
-/// once it is older than this.
+/// The interval at which a running node increments its volume epoch. A copy of a live volume is
+/// detected once it is older than this.
 const EPOCH_INTERVAL: Duration = Duration::from_secs(3600);
-/// Whose trouble this is, in the status of the node.
+/// The key of this module's problem in the node status.
 const SOURCE: &str = "membership";
-/// The leader first makes sure that the previous owner of a node id is gone, then commits two changes.
+/// Allows the leader to wait until a node id's previous owner is gone and to commit two changes.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Asks the peer at `address` for its status.
 pub(crate) async fn ask_status(address: &str) -> Result<wire::NodeStatusResponse, String> {
     let status = try_status(address, ASK_TIMEOUT).await;
     status.map_err(|refusal| format!("{:?}: {}", refusal.code(), refusal.message()))
 }
 
-/// The same, with the whole refusal: it may name the volume of the node, see [`volume_of`](super::early_entries::volume_of).
+/// Requests a peer's status. A gRPC error may name the volume of a starting peer; see
+/// [`volume_of`](super::early_entries::volume_of).
 pub(super) async fn try_status(
     address: &str,
     timeout: Duration,
@@ -92,13 +91,13 @@ pub(super) async fn try_status(
     match tokio::time::timeout(timeout, client.node_status(request)).await {
         Ok(answer) => answer.map(tonic::Response::into_inner),
         Err(_) => {
-            let text = format!("no answer within {} ms", timeout.as_millis());
+            let text = format!("no response within {} ms", timeout.as_millis());
             Err(Status::deadline_exceeded(text))
         }
     }
 }
 
-/// Asks the peers at `addresses` for their status, all at once. Returns the answers by address.
+/// Requests the status of all `addresses` concurrently. Returns the responses by address.
 pub(super) async fn ask_all(
     addresses: &BTreeSet<String>,
 ) -> BTreeMap<String, wire::NodeStatusResponse> {
@@ -107,11 +106,11 @@ pub(super) async fn ask_all(
     answers.filter_map(|(address, answer)| Some((address.clone(), answer.ok()?))).collect()
 }
 
-/// Runs for as long as the node: makes it a member of its group, and tells the group when it has moved.
+/// Joins the group, then keeps this node's membership record up to date until shutdown.
 pub(super) async fn belong(member: Arc<Member>) {
     let mut clock = StartClock::read();
     let started = Instant::now();
-    // A restarted member raises its epoch as soon as the leader has compared it with the recorded one.
+    // A restarted member increments its epoch once the leader has checked it against the record.
     let mut epoch_due = started + if member.is_member() { Duration::ZERO } else { EPOCH_INTERVAL };
     loop {
         if member.is_only_voter() && (member.is_confirmed() || is_no_copy(&member).await) {
@@ -121,11 +120,11 @@ pub(super) async fn belong(member: Arc<Member>) {
             member.become_member(member.log.identity().group_id).await;
         }
         let pause = if member.is_settled() {
-            // One of several nodes may have refused it a moment ago, when this process did not answer yet.
+            // Clear a rejection from a peer that probed this process before it was serving.
             member.note_trouble(SOURCE, String::new());
             if Instant::now() >= epoch_due && !member.is_only_voter() {
                 epoch_due = Instant::now() + EPOCH_INTERVAL;
-                // A log that cannot be written ends the process.
+                // A failed log write terminates the process.
                 let _ = member.log.raise_epoch().await;
                 continue;
             }
@@ -134,7 +133,7 @@ pub(super) async fn belong(member: Arc<Member>) {
             }
             LOOK_INTERVAL
         } else if !member.is_member() && member.is_admitted() && member.is_in_touch() {
-            // It copies the log.
+            // This node is catching up as a learner.
             ASK_INTERVAL
         } else {
             let leadership = ask_peers(&member, &mut clock).await;
@@ -146,7 +145,7 @@ pub(super) async fn belong(member: Arc<Member>) {
     }
 }
 
-/// Whether this node, the only voter, is not the copy of one that still runs.
+/// Returns whether this node, the sole voter, is not a copy of a node that is still running.
 async fn is_no_copy(member: &Member) -> bool {
     let Err(JoinError(reason, why)) = member.check_moved(&join_request(member)).await else {
         member.note_trouble(SOURCE, String::new());
@@ -159,7 +158,7 @@ async fn is_no_copy(member: &Member) -> bool {
     false
 }
 
-/// For a node that has lost the file with the id of its group, and not the entries of that group.
+/// Restores the group id from a peer, for a node that lost the id but kept other group data.
 pub(super) async fn learn_group(config: &RaftConfig, log: &CommitLog) {
     for (_, address) in &config.members {
         if let Ok(status) = ask_status(address).await
@@ -167,14 +166,14 @@ pub(super) async fn learn_group(config: &RaftConfig, log: &CommitLog) {
             && (&status.cluster, &status.group) == (&config.cluster, &config.group)
         {
             let identity = Identity { group_id: status.group_id, ..log.identity() };
-            // A log that cannot be written ends the process.
+            // A failed log write terminates the process.
             let _ = log.store_identity(identity).await;
             return;
         }
     }
 }
 
-/// Asks all other nodes that this one knows of.
+/// Requests the status of all configured and recorded peers.
 async fn ask_others(member: &Member) -> BTreeMap<String, wire::NodeStatusResponse> {
     let config = &member.config;
     let recorded = member.directory.nodes();
@@ -184,7 +183,7 @@ async fn ask_others(member: &Member) -> BTreeMap<String, wire::NodeStatusRespons
     ask_all(&others.map(|(_, address)| address.clone()).collect()).await
 }
 
-/// One round of questions to all nodes that this one knows of. Returns who leads, as they say.
+/// Makes one attempt to join or create a group. Returns the leader that the peers report.
 async fn ask_peers(member: &Member, clock: &mut StartClock) -> Leadership {
     let answers = ask_others(member).await;
     compare_clocks(member, clock, &answers);
@@ -193,7 +192,7 @@ async fn ask_peers(member: &Member, clock: &mut StartClock) -> Leadership {
         status.is_member && (own_group == 0 || own_group == status.group_id)
     };
     let contacts = answers.iter().filter(|(_, status)| is_contact(status));
-    // The leader has the last word.
+    // Contact the leader last, so that its response takes precedence.
     let (leaders, others): (Vec<_>, Vec<_>) =
         contacts.partition(|(_, status)| status.role == "leader");
     let contacts: VecDeque<String> =
@@ -210,7 +209,8 @@ async fn ask_peers(member: &Member, clock: &mut StartClock) -> Leadership {
     Leadership::None
 }
 
-/// Before this node can lead, if enough others answer by then: its time would go into the log.
+/// Checks for clock skew. This should happen before the node leads and writes its time to the log,
+/// but requires enough responses.
 fn compare_clocks(
     member: &Member,
     clock: &mut StartClock,
@@ -220,26 +220,26 @@ fn compare_clocks(
     let others = answers
         .values()
         .filter(|it| it.node_id != config.node_id && has_clock_of_voter(it, own_group));
-    // One may have answered at two addresses.
+    // Deduplicate by node id, because a node may respond at two addresses.
     let clocks: BTreeMap<NodeId, u64> = others.map(|it| (it.node_id, it.clock_ms)).collect();
     let metrics = member.server_metrics();
     let voters = match metrics.membership_config.voter_ids().count() {
-        // Without a log, this node knows only the founders.
+        // Without a log, this node knows only the initial members.
         0 => config.members.len(),
         voters => voters,
     };
     if let Some(ahead_ms) = clock.compare(clocks.into_values().collect(), voters) {
         let text = format!(
-            "when this node started, its clock was {} s ahead of those of the others, and it goes by theirs: set the \
-             clock of its machine right and restart it",
+            "this node's clock was {} s ahead of its peers at startup, so it uses their time; \
+             correct the system clock and restart the node",
             ahead_ms / 1000
         );
         member.note_trouble("clock", text);
     }
 }
 
-/// Whether the clock of a node counts: it is a voter of the group with this id. With no id yet (0), it is a voter of any
-/// group, or will be one.
+/// Returns whether `status` has the clock of a voter of group `group_id`. If the id is unknown (0),
+/// voters of any group and empty nodes count.
 fn has_clock_of_voter(status: &wire::NodeStatusResponse, group_id: u64) -> bool {
     let is_voter = status.is_member && status.membership == "voter";
     let counts = match group_id {
@@ -249,7 +249,7 @@ fn has_clock_of_voter(status: &wire::NodeStatusResponse, group_id: u64) -> bool 
     counts && status.clock_ms > 0
 }
 
-/// Creates a group if every founder is there, none has ever promised anything, and it is this node's turn.
+/// Creates a group if all initial members are reachable and empty, and this node has the lowest id.
 async fn create_if_all_are_blank(
     member: &Member,
     answers: &BTreeMap<String, wire::NodeStatusResponse>,
@@ -275,14 +275,14 @@ async fn create_if_all_are_blank(
         member.note_trouble(
             SOURCE,
             format!(
-                "waiting for {}: a group is created when all its founders are there and empty",
+                "waiting for {}: a group is created when all initial members are up and empty",
                 missing.join(", ")
             ),
         );
     } else if !is_blank(&member.status()) {
         member.note_trouble(
             SOURCE,
-            "this node has lost a part of its log, and no node of its group is left to ask"
+            "this node has lost part of its log, and no member of its group is reachable"
                 .to_owned(),
         );
     } else if nodes.keys().next() == Some(&config.node_id) {
@@ -290,7 +290,7 @@ async fn create_if_all_are_blank(
     }
 }
 
-/// The node that has this status, as a group would have it on record.
+/// Builds the membership record of the node that reported `status`.
 pub(super) fn described_by(status: &wire::NodeStatusResponse) -> Node {
     Node {
         peer_address: status.peer_address.clone(),
@@ -303,7 +303,7 @@ pub(super) fn described_by(status: &wire::NodeStatusResponse) -> Node {
     }
 }
 
-/// Whether a node has never promised anything.
+/// Returns whether a node is empty: it is not a member and has no vote or log entries.
 pub(super) fn is_blank(status: &wire::NodeStatusResponse) -> bool {
     !status.is_member && status.term == 0 && status.last_log_index == 0
 }
@@ -311,22 +311,22 @@ pub(super) fn is_blank(status: &wire::NodeStatusResponse) -> bool {
 async fn create_group(member: &Member, nodes: BTreeMap<NodeId, Node>) {
     let group_id = new_group_id();
     let is_alone = nodes.len() == 1;
-    tracing::info!(founders = ?nodes.keys().collect::<Vec<_>>(), "creating a group");
+    tracing::info!(initial_members = ?nodes.keys().collect::<Vec<_>>(), "creating a group");
     store_first_entry(member, group_id, nodes).await;
     if !is_alone {
-        // The first one that joins is elected with this node's vote. Nobody could vote for this one yet.
+        // No peer can vote for this node yet, so let the first peer that joins win the election.
         member.raft.runtime_config().elect(false);
         tokio::time::sleep(FIRST_JOIN).await;
         member.raft.runtime_config().elect(true);
     }
 }
 
-/// Makes this node a founder of the group whose first entry names `nodes`.
+/// Stores the group's first entry, which lists `nodes`, and makes this node an initial member.
 async fn store_first_entry(member: &Member, group_id: u64, nodes: BTreeMap<NodeId, Node>) {
-    // In this order, so that the entry is never there without the id of its group.
+    // Store the group id first, so that the entry never exists without it.
     let identity = Identity { group_id, ..member.log.identity() };
     if member.log.store_identity(identity).await.is_err() {
-        // The process is about to end.
+        // A failed log write terminates the process.
         return;
     }
     match member.raft.initialize(nodes).await {
@@ -334,14 +334,16 @@ async fn store_first_entry(member: &Member, group_id: u64, nodes: BTreeMap<NodeI
             member.become_member(group_id).await;
             member.confirm();
         }
-        Err(error) => tracing::warn!(%error, "could not store the first entry of the group"),
+        Err(error) => tracing::warn!(%error, "failed to store the first entry of the group"),
     }
 }
 
-/// Bits of a group id that are random. Those before them are the time since 1970: 32 for seconds, and 10 for a part of one.
+/// The random low bits of a group id. The high bits are Unix time: 32 bits of seconds and 10 bits
+/// of fraction.
 const RANDOM_BITS: u32 = 22;
 
-/// Of two groups the older one has the smaller id, which lets a name server that knows neither tell which had its name first.
+/// Generates a group id. Older groups have smaller ids, so a name server can determine which of two
+/// unknown groups used a name first.
 pub(crate) fn new_group_id() -> u64 {
     let age = raftmq_env::time::wall().duration_since(UNIX_EPOCH).unwrap_or_default();
     group_id(age, rand::random())
@@ -350,11 +352,11 @@ pub(crate) fn new_group_id() -> u64 {
 fn group_id(age: Duration, random: u32) -> u64 {
     let part = (u64::from(age.subsec_nanos()) << 32) / 1_000_000_000;
     let time = age.as_secs() << 32 | part;
-    // A group has an id that is not 0.
+    // The id 0 is reserved for "no group".
     time >> RANDOM_BITS << RANDOM_BITS | u64::from(random >> (32 - RANDOM_BITS)).max(1)
 }
 
-/// Tells each of `contacts`, and the leader they name, who this node is and where.
+/// Sends a join request to each of `contacts` and to the leader that they report.
 async fn join(member: &Member, mut contacts: VecDeque<String>) -> Leadership {
     let mut asked = BTreeSet::new();
     let mut leadership = Leadership::None;
@@ -376,14 +378,13 @@ async fn join(member: &Member, mut contacts: VecDeque<String>) -> Leadership {
                 trouble = response.refusal.clone();
                 heed(member, response).await;
             }
-            Err(error) => tracing::debug!(contact, error, "no answer to a request to join"),
+            Err(error) => tracing::debug!(contact, error, "join request failed"),
         }
     }
     member.note_trouble(SOURCE, trouble);
     leadership
 }
 
-/// Who this node is and where.
 fn join_request(member: &Member) -> wire::JoinRequest {
     let own = member.own_node();
     wire::JoinRequest {
@@ -407,11 +408,10 @@ async fn ask_to_join(member: &Member, contact: &str) -> Result<wire::JoinRespons
     match tokio::time::timeout(JOIN_TIMEOUT, client.join(join_request(member))).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(status.message().to_owned()),
-        Err(_) => Err("no answer in time".to_owned()),
+        Err(_) => Err("request timed out".to_owned()),
     }
 }
 
-/// Does what the group says.
 async fn heed(member: &Member, response: wire::JoinResponse) {
     if member.is_member() && response.epoch > member.log.identity().epoch {
         return member.rejoin_after_rollback(response.epoch).await;
@@ -442,7 +442,7 @@ async fn heed(member: &Member, response: wire::JoinResponse) {
     }
 }
 
-/// The founders that the first entry of a group names.
+/// Decodes the initial members from the membership in a group's first entry.
 fn founders(membership: &[u8]) -> Option<BTreeMap<NodeId, Node>> {
     if membership.is_empty() {
         return None;
@@ -453,14 +453,14 @@ fn founders(membership: &[u8]) -> Option<BTreeMap<NodeId, Node>> {
             Some(membership.nodes().map(|(node_id, node)| (*node_id, node.clone())).collect())
         }
         Err(error) => {
-            tracing::warn!(%error, "the first entry of the group cannot be read");
+            tracing::warn!(%error, "failed to decode the first entry of the group");
             None
         }
     }
 }
 
 impl Member {
-    /// Whether the group counts on what this node's disk holds, and has its addresses and feature level right.
+    /// Returns whether this node may vote, has an up-to-date record and has leader contact.
     fn is_settled(&self) -> bool {
         let metrics = self.server_metrics();
         let recorded = metrics.membership_config.membership().get_node(&self.config.node_id);
@@ -468,24 +468,25 @@ impl Member {
         self.may_vote() && is_recorded && self.is_in_touch()
     }
 
-    /// Whether no other node counts: there may be none that could recognize this one.
+    /// Returns whether this node is the sole voter, in which case no peer may exist to confirm it.
     fn is_only_voter(&self) -> bool {
         let metrics = self.server_metrics();
         metrics.membership_config.voter_ids().eq([self.config.node_id])
     }
 
-    /// Whether this node leads, or has heard from a leader lately.
+    /// Returns whether this node is the leader or had recent contact with one.
     pub(super) fn is_in_touch(&self) -> bool {
         self.server_metrics().state == ServerState::Leader
             || self.heard_leader.lock().is_some_and(|heard| heard.elapsed() < SILENCE)
     }
 
-    /// Why clients should not be sent to this node, and no other one be stopped now. Empty: it is ready.
+    /// Returns why this node is not ready, or an empty string if it is. While it is not ready, it
+    /// should get no clients, and no other node should be stopped.
     pub(super) fn not_ready(&self, metrics: &Metrics) -> String {
         let is_voter = metrics.membership_config.voter_ids().any(|id| id == self.config.node_id);
         let is_followed = self.is_only_voter()
             || metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() < SILENCE);
-        // As the last heartbeat said. Without one, this node does not know how far the others are.
+        // The group's commit index comes from the last heartbeat, and is unknown without one.
         let committed = metrics.cluster_committed.map(|id| id.index);
         let applied = self.shared.applied().index();
         let lag = committed.unwrap_or(0).saturating_sub(applied);
@@ -498,9 +499,9 @@ impl Member {
         } else if !is_voter || !self.is_member() {
             "this node is not a voter of its group".to_owned()
         } else if metrics.state == ServerState::Leader && !is_followed {
-            "this node leads, and no majority has answered it lately".to_owned()
+            "this node is the leader, but a quorum has not responded recently".to_owned()
         } else if committed.is_none() || !self.is_in_touch() {
-            "this node has not heard from a leader lately".to_owned()
+            "this node has had no recent contact with a leader".to_owned()
         } else if lag > CAUGHT_UP_ENTRIES {
             format!("this node has yet to apply {lag} log entries")
         } else {
@@ -508,10 +509,11 @@ impl Member {
         }
     }
 
-    /// Whether this node's own log says that the group has taken it in with the volume that it has. It
-    /// then holds everything from before, and will not take itself for a predecessor.
+    /// Returns whether the local log has a committed membership with this node's current volume.
+    /// The node then has all earlier entries, and cannot mistake an old volume's record for its
+    /// own.
     fn is_logged_as_member(&self) -> bool {
-        // A node that was removed has such an entry as well.
+        // The log of a removed node also contains such a membership.
         let is_founder = self.log.last().is_some_and(|last| last.index == 0);
         if !is_founder && !self.is_admitted() {
             return false;
@@ -519,7 +521,7 @@ impl Member {
         let metrics = self.metrics();
         let stored = &metrics.membership_config;
         let is_committed = match stored.log_id() {
-            // The first entry of a group needs no majority.
+            // The first entry of a group needs no quorum.
             Some(id) => id.index == 0 || Some(*id) <= metrics.local_committed,
             None => false,
         };
@@ -527,20 +529,20 @@ impl Member {
         is_committed && recorded.is_some_and(|node| node.volume_id == self.log.identity().volume())
     }
 
-    /// From here on the group counts on what this volume holds, also after a restart.
+    /// Durably records that the group relies on this node's volume.
     async fn become_member(&self, group_id: u64) {
         let has_others = !self.is_only_voter();
         let identity = Identity { group_id, is_member: true, has_others, ..self.log.identity() };
-        // A log that cannot be written ends the process.
+        // A failed log write terminates the process.
         if self.log.store_identity(identity).await.is_ok() {
-            tracing::info!(group_id = format!("{group_id:016x}"), "a member of the group");
+            tracing::info!(group_id = format!("{group_id:016x}"), "joined the group");
             self.note_trouble(SOURCE, String::new());
             self.raft.runtime_config().elect(self.may_lead());
         }
     }
 
-    /// Gives up this node's identity, because its data directory is an older copy. It may have forgotten entries
-    /// that it acknowledged and votes that it cast, so it must not vote before it has caught up as a learner.
+    /// Takes a new volume id because the data directory is an older copy. The node may have lost
+    /// acknowledged entries and votes, so it must catch up as a learner before it votes again.
     async fn rejoin_after_rollback(&self, recorded_epoch: u64) {
         let epoch = self.log.identity().epoch;
         tracing::error!(
@@ -551,11 +553,12 @@ impl Member {
         self.confirmed.store(false, Ordering::Release);
         self.admitted.store(false, Ordering::Release);
         self.raft.runtime_config().elect(false);
-        // A log that cannot be written ends the process.
+        // A failed log write terminates the process.
         let _ = self.log.give_up_identity().await;
     }
 
-    /// The group does without this node, which must not disturb it.
+    /// Clears the member flag and disables elections, so that a removed node does not disrupt the
+    /// group (Raft thesis §4.2.3).
     async fn cease_to_be_member(&self) {
         self.raft.runtime_config().elect(false);
         self.admitted.store(false, Ordering::Release);
@@ -565,19 +568,20 @@ impl Member {
         }
     }
 
-    /// Makes sure that the leader's log continues what was committed here; `sent` are positions in that log.
+    /// Checks that the leader's log, which contains the positions `sent`, extends the locally
+    /// committed entries (Leader Completeness, Raft thesis §3.6).
     ///
-    /// With `flush = async`, a majority that loses its power can lose what it had acknowledged. The group continues
-    /// without it, and so must this node: it starts again without its tables.
+    /// With `flush = async`, a power loss on a quorum can drop acknowledged entries. The group
+    /// continues without them, so this node restarts without its state store.
     pub(crate) fn check_history(
         &self,
         mut sent: impl Iterator<Item = LogPosition>,
     ) -> Result<(), Status> {
         let committed = self.raft.metrics().borrow_watched().local_committed;
-        // Raft's metrics follow a moment later than the tables.
+        // Raft's metrics lag slightly behind the state store.
         let committed = committed.as_ref().map(types::position).max(self.shared.applied().position);
         let Some(committed) = committed else { return Ok(()) };
-        // Terms never fall from one entry to the next.
+        // Terms never decrease within a log.
         if !sent.any(|sent| sent.index <= committed.index && sent.term > committed.term) {
             return Ok(());
         }
@@ -585,39 +589,39 @@ impl Member {
         let mut text = format!("the group has lost entries that were committed, up to {index}");
         if self.config.flush == FlushMode::Async {
             let error = start::start_over(&self.config.directory).err();
-            text = format!("{text}: after a restart, this node follows the group's log");
+            text = format!("{text}; after a restart, this node follows the group's log");
             (self.config.on_fatal)(&error.unwrap_or_else(|| io::Error::other(text.clone())));
         } else {
             self.note_trouble(
                 "history",
-                format!("{text}. Delete the data of the node that is wrong"),
+                format!("{text}; delete the data of the node whose log is wrong"),
             );
         }
         Err(Status::failed_precondition(text))
     }
 
-    /// Ends this node for good.
+    /// Records why the process must exit, and stops Raft permanently.
     async fn give_up(&self, why: String) {
-        tracing::error!(why, "this node must not run");
-        // Only the first reason counts.
+        tracing::error!(why, "this node was rejected and must exit");
+        // Keep the first reason.
         let _ = self.refused.set(why);
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(%error, "raft did not stop cleanly");
         }
     }
 
-    /// The id of the group to which this node has promised anything. 0: none. It may have heard of one that
-    /// died with its creator.
+    /// Returns the id of the group in which this node has votes or entries, or 0. An empty node
+    /// ignores its stored id, because that group may have been lost with its creator.
     fn bound_to(&self) -> u64 {
         if is_blank(&self.status()) { 0 } else { self.log.identity().group_id }
     }
 
-    /// This node as the group should have it on record.
+    /// Returns the record that the membership should have for this node.
     pub(super) fn own_node(&self) -> Node {
         self.config.own_node(self.log.identity())
     }
 
-    /// For whom messages to this node are.
+    /// Returns the identity that messages for this node must name.
     pub(crate) fn addressee(&self) -> Addressee {
         let identity = self.log.identity();
         Addressee::new(identity.group_id, self.config.node_id, &identity.volume())
@@ -628,12 +632,12 @@ impl Member {
 mod tests {
     use super::*;
 
-    /// The first leader writes its time into the log at once.
+    /// The first leader writes its time to the log immediately.
     #[test]
     fn founders_compare_their_clocks_before_there_is_a_group() {
         let founder = wire::NodeStatusResponse { clock_ms: 1, ..Default::default() };
         assert!(has_clock_of_voter(&founder, 0));
-        assert!(!has_clock_of_voter(&founder, 7), "it has no vote in a group that is there");
+        assert!(!has_clock_of_voter(&founder, 7), "an empty node is not a voter of group 7");
         let (membership, group_id, term) = ("voter".to_owned(), 7, 1);
         let voter =
             wire::NodeStatusResponse { membership, group_id, term, is_member: true, ..founder };

@@ -1,10 +1,10 @@
-//! Serves log entries to other nodes while this one waits for other nodes at its start.
+//! Serves log entries to peers while this node's startup is waiting for them.
 //!
-//! Raft does not start before it has read its entries, nor without tables. Two nodes that each need what the other has
-//! would wait for each other forever if no third one is up. Serving entries needs only the log.
+//! Raft cannot start without its entries and a state store. Two nodes that each need the other's
+//! data would deadlock unless a third node is up, but serving entries requires only the log.
 //!
-//! Not here: everything else that peers ask for. It is refused until Raft runs. The refusal of a request for the
-//! status names the volume of this node, so that no other process takes its node id.
+//! All other peer requests are rejected until Raft runs. The rejection of a status request names
+//! this node's volume, so that no other process takes over its node id.
 
 use std::io;
 use std::pin::Pin;
@@ -28,20 +28,20 @@ use crate::network::PEER_MESSAGE_BYTES_MAX;
 use crate::segments::Segments;
 use crate::types::NodeId;
 
-/// What takes less does not wait for other nodes: then the peer port stays closed until Raft runs.
+/// The delay before the server starts. A faster startup step is not waiting for peers.
 const WITHOUT_WAIT: Duration = Duration::from_secs(1);
-/// Other nodes have a few connections each.
+/// The connection limit. Each peer opens only a few connections.
 const CONNECTIONS_MAX: usize = 64;
-/// Longest wait until the port is free again, and between two looks.
+/// The maximum wait for the peer port to be released.
 const CLOSED_WITHIN: Duration = Duration::from_secs(1);
 const LOOK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Header of a refusal: the volume of this node.
+/// The metadata key for this node's volume id in a rejected status request.
 const VOLUME: &str = "raftmq-volume";
 
 type Answer<T> = Result<Response<T>, Status>;
 
-/// What a node can answer with its log alone.
+/// A peer service that needs only the log.
 #[derive(Clone)]
 pub(super) struct EarlyEntries {
     segments: Arc<Segments>,
@@ -57,9 +57,9 @@ impl EarlyEntries {
         Self { segments: segments.clone(), node_id, address, committed_next }
     }
 
-    /// Waits for `step`, a part of the start of this node, and serves entries meanwhile if that takes long.
+    /// Awaits the startup step `step`, and serves entries concurrently if it is slow.
     pub(super) async fn serve_during<T>(self, mut step: impl Future<Output = T> + Unpin) -> T {
-        // Nobody asks a node that is alone.
+        // A single-node group has no peers to serve.
         if !self.segments.log.can_rejoin() {
             return step.await;
         }
@@ -71,28 +71,29 @@ impl EarlyEntries {
             biased;
             done = &mut step => done,
             served = Box::pin(self.serve()) => {
-                tracing::warn!(?served, "other nodes get no entries from this one until it has started");
+                tracing::warn!(?served, "startup log server stopped; peers cannot read entries");
                 return step.await;
             }
         };
-        // The port closes a moment after the server has gone, and is about to be opened again.
+        // The port is released shortly after the server is dropped, and must be bound again.
         let closed = async {
             while net::Listener::bind(&address).is_err() {
                 tokio::time::sleep(LOOK_INTERVAL).await;
             }
         };
-        // If it is still in use, the start fails with that error.
+        // If the port is still in use, the next bind reports the error.
         let _ = tokio::time::timeout(CLOSED_WITHIN, closed).await;
         done
     }
 
     async fn serve(self) -> io::Result<()> {
         let incoming = net::incoming(net::Listener::bind(&self.address)?, CONNECTIONS_MAX)?;
-        tracing::info!("serving entries to other nodes while this one waits for them");
+        tracing::info!("serving log entries to peers during startup");
         let service = PeerServer::new(self).max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
         tonic::transport::Server::builder()
             .add_service(net::of_this_node(service))
-            // Able to shut down: so connections end when this future is dropped, and peers connect again.
+            // With a shutdown signal, dropping this future closes the connections, so peers
+            // reconnect.
             .serve_with_incoming_shutdown(incoming, std::future::pending())
             .await
             .map_err(io::Error::other)
@@ -100,10 +101,10 @@ impl EarlyEntries {
 }
 
 fn refused<T>() -> Answer<T> {
-    Err(Status::unavailable("this node is starting, and waits for another one"))
+    Err(Status::unavailable("this node is starting and is waiting for a peer"))
 }
 
-/// The volume of a starting node, from its refusal to give its status.
+/// Returns the volume id that a starting node includes when it rejects a status request.
 pub(super) fn volume_of(refusal: &Status) -> Option<&str> {
     refusal.metadata().get(VOLUME)?.to_str().ok()
 }
@@ -177,7 +178,7 @@ impl Peer for EarlyEntries {
         _: Request<wire::NodeStatusRequest>,
     ) -> Answer<wire::NodeStatusResponse> {
         refused().map_err(|mut refusal: Status| {
-            // Hexadecimal digits always are a value.
+            // Hexadecimal digits are always a valid metadata value.
             if let Ok(volume) = self.segments.log.identity().volume().parse() {
                 refusal.metadata_mut().insert(VOLUME, volume);
             }
@@ -195,13 +196,13 @@ mod tests {
     use crate::segments::Throttle;
     use crate::segments::object_store::ObjectStore;
 
-    /// Otherwise another process gets its node id.
+    /// Otherwise another process could take over its node id.
     #[tokio::test]
     async fn a_node_that_is_starting_says_which_one_it_is() {
         let directory = tempfile::tempdir().unwrap();
         let log = CommitLog::open(LogConfig::for_test(directory.path().join("log")));
         let log = log.unwrap();
-        // While this is held no other test gets the number, and it is free at another address.
+        // Holding the port keeps other tests from using it, while it stays free on 127.0.0.2.
         let held = net::Listener::bind("127.0.0.1:0").unwrap();
         let free = std::net::SocketAddr::from(([127, 0, 0, 2], held.local_addr().unwrap().port()));
         let config = RaftConfig {
@@ -228,7 +229,7 @@ mod tests {
         let objects = Arc::new(ObjectStore::new(None, 0, Throttle::new(Arc::default())).unwrap());
         let starting = EarlyEntries::new(&config, &Segments::new(&config, &log, &objects, None), 0);
         let serving = tokio::spawn(starting.serve());
-        // Until it listens.
+        // Retry until the server is listening.
         let mut told = None;
         while told.is_none() && !serving.is_finished() {
             let refusal = try_status(&free.to_string(), CLOSED_WITHIN).await.unwrap_err();

@@ -1,11 +1,11 @@
-//! Installs a snapshot that the leader offers: fetches its files, then hands it to Raft. The
-//! segments that its manifest names are fetched afterwards, by the repair task.
+//! Installs a snapshot offered by the leader (`InstallSnapshot`, Raft thesis §5.1): fetches its
+//! files and passes it to Raft. The repair task later fetches the segments in its manifest.
 //!
-//! One task owns all of it. It does not end with the connection of the leader: a leader that asks again joins
-//! it. An offer of another snapshot is refused until it has ended.
+//! One task runs the installation, independently of the leader's connection. A repeated offer waits
+//! for that task, and an offer of a different snapshot is rejected until it finishes.
 //!
-//! What has arrived stays when an installation fails or is refused: the next offer, also of another leader, goes
-//! on with it. It is deleted once the log has brought this node just as far.
+//! Fetched files survive a failed or rejected installation, so that the next offer from any leader
+//! can resume. They are deleted once log replication has caught up with the snapshot.
 
 use std::io;
 use std::io::Write;
@@ -29,20 +29,20 @@ use crate::snapshot::SnapshotFiles;
 use crate::types;
 use crate::types::Vote;
 
-/// Between two looks for a snapshot that is no longer needed.
+/// The interval between checks for an obsolete partial snapshot.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The installation that is under way, or ended last.
+/// The current or most recent snapshot installation.
 #[derive(Debug)]
 pub(crate) struct Installation {
-    /// Node and name of the snapshot.
+    /// The id and source address of the snapshot.
     snapshot: String,
-    /// Its last entry.
+    /// The index of the last entry that the snapshot covers.
     last_index: u64,
     outcome: watch::Receiver<Option<Outcome>>,
 }
 
-/// The vote of this node afterwards, or what went wrong.
+/// This node's vote after the installation, or the error.
 type Outcome = Result<wire::Vote, (Code, String)>;
 
 impl Installation {
@@ -50,15 +50,15 @@ impl Installation {
         self.outcome.borrow().is_none()
     }
 
-    /// Why a node that has applied the entry at `applied` still lacks what the snapshot has.
+    /// Returns the installation's error as long as `applied` is behind the snapshot.
     fn failure(&self, applied: u64) -> Option<String> {
         let outcome = self.outcome.borrow();
         let (_, error) = outcome.as_ref()?.as_ref().err()?;
-        (applied < self.last_index).then(|| format!("could not install a snapshot: {error}"))
+        (applied < self.last_index).then(|| format!("failed to install a snapshot: {error}"))
     }
 }
 
-/// Deletes what has arrived of a snapshot that was not installed, once this node has applied as much.
+/// Deletes the files of an uninstalled snapshot once this node has applied up to its last entry.
 pub(super) async fn tidy(member: Arc<Member>) {
     loop {
         tokio::time::sleep(LOOK_INTERVAL).await;
@@ -68,7 +68,7 @@ pub(super) async fn tidy(member: Arc<Member>) {
         if !raftmq_env::task::spawn_blocking(is_overtaken).await.unwrap_or(false) {
             continue;
         }
-        // Counts as an installation until it is done, so that none begins.
+        // Register the cleanup as an installation, so that none starts concurrently.
         let (_sender, outcome) = watch::channel(None);
         {
             let mut installation = member.installation.lock();
@@ -79,35 +79,36 @@ pub(super) async fn tidy(member: Arc<Member>) {
             *installation = Some(Installation { snapshot, last_index: 0, outcome });
         }
         let incoming = member.incoming.clone();
-        // One may have begun and failed since the look.
+        // An installation may have started and failed since the first check.
         let remove = move || match incoming.is_overtaken(applied) {
             true => incoming.remove(),
             false => Ok(()),
         };
         let removed = raftmq_env::task::spawn_blocking(remove).await;
         if let Err(error) = removed.map_err(io::Error::other).and_then(|result| result) {
-            tracing::warn!(%error, "could not delete an old snapshot");
+            tracing::warn!(%error, "failed to delete an obsolete snapshot");
         }
         *member.installation.lock() = None;
     }
 }
 
 impl Member {
-    /// Whether the log is being replaced: what it lacks just now says nothing about the group.
+    /// Returns whether an installation is in progress. An entry that is missing from the local log
+    /// during that time may still exist in the group.
     pub(crate) fn is_installing(&self) -> bool {
         self.installation.lock().as_ref().is_some_and(Installation::is_under_way)
     }
 
-    /// Why the last installation has failed, until this node has what it lacked.
+    /// Returns the error of the last installation, until this node has caught up.
     pub(super) fn failed_installation(&self) -> Option<String> {
         let applied = self.shared.applied().index();
         self.installation.lock().as_ref()?.failure(applied)
     }
 
-    /// Installs what `offer` names, and waits for it.
+    /// Installs the offered snapshot and waits for the result.
     ///
     /// # Errors
-    /// Another snapshot is being installed, or the installation failed; the leader offers again.
+    /// Fails if another snapshot is being installed or the installation fails. The leader retries.
     pub(crate) async fn install(
         self: &Arc<Self>,
         vote: Vote,
@@ -126,7 +127,7 @@ impl Member {
                 _ => {
                     let (sender, outcome) = watch::channel(None);
                     let member = self.clone();
-                    // It writes files.
+                    // The installation blocks on file writes.
                     raftmq_env::task::spawn_reading(async move {
                         let result = run(&member, vote, &offer).await;
                         member.segments.request_survey();
@@ -146,7 +147,7 @@ impl Member {
         let result = ended.ok().and_then(|ended| ended.clone());
         let stopping = || Err((Code::Unavailable, "the node is stopping".to_owned()));
         result.unwrap_or_else(stopping).map_err(|(code, error)| {
-            tracing::warn!(error, "could not install a snapshot");
+            tracing::warn!(error, "failed to install a snapshot");
             Status::new(code, error)
         })
     }
@@ -160,27 +161,27 @@ async fn run(
     let last = offer.last_log_id.map_or(0, |id| id.index);
     let applied = member.shared.applied().index();
     let files = match applied >= last {
-        // It was installed before the leader heard of it. Raft only has to say so.
+        // The leader missed an earlier installation, so Raft only needs to acknowledge it.
         true => member.incoming.describe(offer)?,
         false => fetch(&member.segments, &member.incoming, &member.snapshots, offer).await?,
     };
     let response = member.raft.install_full_snapshot(vote, files.into_snapshot()?).await;
     let response = response.map_err(io::Error::other)?;
     if response.vote == vote {
-        // Raft resets the log after it has responded, and the reset needs what `fetch` found out.
+        // Raft resets the log after responding, and the reset reads the marker that `fetch` wrote.
         while member.log.next_index() <= last && member.metrics().running_state.is_ok() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         member.log.flush().await?;
         member.incoming.remove()?;
     } else {
-        // Another node leads by now.
+        // Another node has become the leader.
         member.incoming.reopen()?;
     }
     Ok(types::vote_to_wire(&response.vote))
 }
 
-/// Fetches the snapshot of `offer`, and marks it as complete. From then on, a start installs it.
+/// Fetches the offered snapshot and marks it as complete, so that a restart installs it.
 pub(super) async fn fetch(
     segments: &Segments,
     incoming: &Incoming,
@@ -194,11 +195,13 @@ pub(super) async fn fetch(
     incoming.finish(offer, keep_before)
 }
 
-/// Returns the index after the last entry that this log has in common with the committed log of the node at
-/// `address`, up to `last`. These entries stay: this node may hold one of the copies that a quorum counted on.
+/// Finds the end (exclusive) of the prefix that this log shares with the committed log at
+/// `address`, up to `last`. The prefix is kept, because a quorum may have relied on this copy. By
+/// the Log Matching Property (Raft thesis §3.5), a binary search on terms is sufficient.
 ///
 /// # Errors
-/// That node lacks entries that this one may have, so they can be neither verified nor dropped.
+/// Fails if the peer lacks entries that this node may have: they can be neither verified nor
+/// dropped.
 async fn common_end(segments: &Segments, address: &str, last: LogPosition) -> io::Result<u64> {
     let log = &segments.log;
     let mut differs = log.next_index().min(last.index + 1);
@@ -206,7 +209,7 @@ async fn common_end(segments: &Segments, address: &str, last: LogPosition) -> io
     let mut common = log.raft_first().max(segments.applied_next());
     // The search continues from `low`, after an entry that cannot be compared.
     let (mut low, mut lacked) = (common, None);
-    // Usually all entries are the same, so the search starts with the last one.
+    // The logs usually match completely, so the search starts with the last entry.
     let mut index = differs.saturating_sub(1);
     while low < differs {
         let request = wire::ReadLogRequest {
@@ -236,7 +239,7 @@ async fn common_end(segments: &Segments, address: &str, last: LogPosition) -> io
     }
 }
 
-/// Fetches the tables that `offer` names, and reads all of them.
+/// Fetches the state store files of `offer`, and verifies them by reading them completely.
 pub(super) async fn fetch_tables(
     peers: &Peers,
     incoming: &Incoming,
@@ -253,7 +256,7 @@ pub(super) async fn fetch_tables(
         return Err(error);
     }
     incoming.remove_tables()?;
-    let text = format!("the tables of {} are damaged: {error}", offer.source_address);
+    let text = format!("the state store from {} is corrupt: {error}", offer.source_address);
     Err(io::Error::new(io::ErrorKind::InvalidData, text))
 }
 
@@ -276,7 +279,7 @@ async fn fetch_files(
         let mut chunks = answer.into_inner();
         while let Some(chunk) = peers.response(chunks.message()).await? {
             if chunk.crc32c != crc32c::crc32c(&chunk.data) {
-                return Err(io::Error::other(format!("{} arrived damaged", file.name)));
+                return Err(io::Error::other(format!("{} was corrupted in transit", file.name)));
             }
             peers.reserve(chunk.data.len())?;
             written.write_all(&chunk.data)?;

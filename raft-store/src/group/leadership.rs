@@ -1,9 +1,8 @@
-//! Who leads, and handing that over.
+//! Tracks the current leader, and transfers leadership (Raft thesis §3.10).
 //!
-//! A node counts as the serving leader only after it has applied everything committed before its
-//! term: only then may it decide. When the leader's process dies, its connections break; a follower
-//! that sees that and cannot connect again stands for election at once instead of waiting for the
-//! silence to grow long.
+//! A leader serves requests only after it has applied all entries committed before its term (Raft
+//! thesis §6.4). If a follower's connection from the leader breaks and the leader's port refuses
+//! connections, the follower starts an election without waiting for the election timeout.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,45 +24,44 @@ use crate::types;
 use crate::types::NodeId;
 use crate::types::TypeConfig;
 
-/// How much longer than the one before it each successor of a dead leader waits.
+/// The delay between successive candidates for a dead leader, which avoids split votes.
 const SUCCESSOR_STEP: Duration = Duration::from_millis(80);
-/// Longest wait for a refused connection; a host that is gone does not refuse.
+/// The timeout of a connection probe. A host that is down does not refuse connections.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
-/// How often the connection is tried. A process that is being killed loses its connections one after the
-/// other, and may take new ones a moment longer than it keeps the old.
+/// The number of connection probes. A dying process closes its sockets one by one, so it may
+/// briefly accept new connections after dropping old ones.
 const PROBES: u32 = 5;
-/// Time between two tries: all of them take less than [`SUCCESSOR_STEP`].
+/// The delay between probes. The delays must total less than [`SUCCESSOR_STEP`].
 const PROBE_INTERVAL: Duration = Duration::from_millis(15);
-/// Time between two looks while nobody is known to lead.
+/// The polling interval while no leader is known or this node is not admitted.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(200);
-/// Longest wait for what is written before a hand-over.
+/// The maximum wait for the subscriber's writes before a transfer.
 const PREPARE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Longest wait for a hand-over.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Who leads the group, as this node knows it.
+/// This node's view of the group's leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Leadership {
-    /// Nobody, or not known.
+    /// There is no leader, or it is unknown.
     #[default]
     None,
-    /// This node, in this term; everything committed before has been applied.
+    /// This node is the leader, and has applied all entries committed before its term.
     Local {
         /// The leader's term.
         term: u64,
     },
-    /// Another node.
+    /// Another node is the leader.
     Remote {
-        /// Its term.
+        /// The leader's term.
         term: u64,
-        /// Its node id.
+        /// The leader's node id.
         node_id: NodeId,
-        /// `host:port` of its peer port.
+        /// The leader's peer address (`host:port`).
         peer_address: String,
     },
 }
 
-/// Follows Raft's own view and publishes it.
+/// Spawns the task that derives the leadership from Raft's metrics and publishes it.
 pub(super) fn watch(member: Arc<Member>) -> watch::Receiver<Leadership> {
     let (sender, receiver) = watch::channel(Leadership::None);
     let runtime = member.runtime.clone();
@@ -81,7 +79,7 @@ pub(super) fn watch(member: Arc<Member>) -> watch::Receiver<Leadership> {
                 }
                 changed
             });
-            // A leader that could not yet confirm its leadership retries automatically.
+            // The timeout makes a new leader retry if it could not confirm its leadership yet.
             let wait_max = match *sender.borrow() {
                 _ if !member.is_admitted() => CONFIRM_INTERVAL,
                 Leadership::None => CONFIRM_INTERVAL,
@@ -101,13 +99,13 @@ pub(super) fn watch(member: Arc<Member>) -> watch::Receiver<Leadership> {
     receiver
 }
 
-/// What Raft says now; `known` is what was published last.
+/// Returns the current leadership. `known` is the last published value.
 async fn current(member: &Member, known: &Leadership) -> Leadership {
     let metrics = member.server_metrics();
     member.directory.follow(metrics.membership_config.membership());
     member.note_others().await;
     if !member.is_admitted() {
-        // Clients that still have this node in their routes get answers.
+        // Clients may still route to this node, which needs a leader to forward their requests to.
         return member.told_leadership.lock().clone();
     }
     let term = metrics.vote.leader_id.term;
@@ -119,7 +117,7 @@ async fn current(member: &Member, known: &Leadership) -> Leadership {
             if *known == (Leadership::Local { term }) {
                 return Leadership::Local { term };
             }
-            // Waits until the first entry of this term is applied, and so everything before it.
+            // Wait until the first entry of this term, and so every earlier entry, is applied.
             match member.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
                 Ok(_) => {
                     let bytes = member.shared.applied().open_segment.bytes;
@@ -127,7 +125,7 @@ async fn current(member: &Member, known: &Leadership) -> Leadership {
                     Leadership::Local { term }
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "not serving yet");
+                    tracing::debug!(%error, "leadership is not confirmed yet");
                     Leadership::None
                 }
             }
@@ -136,7 +134,7 @@ async fn current(member: &Member, known: &Leadership) -> Leadership {
             Some(node) => {
                 Leadership::Remote { term, node_id: leader, peer_address: node.peer_address }
             }
-            // The members arrive with the log.
+            // The leader's address is unknown until the membership has been replicated.
             None => member.told_leadership.lock().clone(),
         },
         None if !member.is_member() => member.told_leadership.lock().clone(),
@@ -146,7 +144,7 @@ async fn current(member: &Member, known: &Leadership) -> Leadership {
 
 /// See [`super::RaftHandle::transfer_leader`].
 pub(super) async fn transfer(member: &Member, to: Option<NodeId>) -> Result<(), String> {
-    // Before a follower is chosen: one that has this, too, takes over sooner.
+    // Prepare before choosing the target: a follower that has those entries takes over sooner.
     prepare(member).await;
     let metrics = member.metrics();
     let own = member.config.node_id;
@@ -159,22 +157,22 @@ pub(super) async fn transfer(member: &Member, to: Option<NodeId>) -> Result<(), 
             return Err(format!("node {wanted} is not a voter of this broker group"));
         }
         Some(wanted) => {
-            // Asked, since one that lives may not have answered yet if this node has just begun to lead.
+            // Probe the target: a live node may not have responded to a new leader yet.
             let node = member.directory.get(wanted).unwrap_or_default();
             let answers = Box::pin(answers_as(&node)).await;
-            answers.map_err(|_| format!("node {wanted} does not answer"))?;
+            answers.map_err(|_| format!("node {wanted} is unreachable"))?;
             wanted
         }
-        // This node counts as silent.
+        // The unreachable set includes this node, so it is never chosen.
         None => successor(&voters, &member.directory.silent(), |id| matched(&metrics, id))
-            .ok_or("no other voter answers")?,
+            .ok_or("no other voter is reachable")?,
     };
     member.raft.trigger().transfer_leader(target).await.map_err(|error| error.to_string())?;
     let wait = member.raft.wait(Some(TRANSFER_TIMEOUT));
     let handed_over = wait
         .metrics(
             |metrics| metrics.current_leader.is_some_and(|leader| leader != own),
-            "another node leads",
+            "another node is the leader",
         )
         .await;
     handed_over.map(drop).map_err(|_| {
@@ -183,11 +181,11 @@ pub(super) async fn transfer(member: &Member, to: Option<NodeId>) -> Result<(), 
 }
 
 impl RaftHandle {
-    /// Lets a node stop. Only the leader may decide that. For some seconds, routes leave the node out and no other node may
-    /// stop. By then its process must have ended, or it must have asked again.
+    /// Approves the stop of a node. Call this only on the leader. For 15 s, routes omit the node
+    /// and no other node may stop; by then the node must have exited or renewed the approval.
     ///
     /// # Errors
-    /// Another node is about to stop: the group might lose its majority.
+    /// Fails if another node is about to stop, because the group could lose its quorum.
     pub fn let_stop(&self, node_id: NodeId) -> Result<(), String> {
         let mut stopping = self.member.stopping.lock();
         if let Some((other, since)) = *stopping
@@ -202,8 +200,8 @@ impl RaftHandle {
     }
 }
 
-/// The voter with the longest log. None that is `silent`: until the others notice that it does not take over, nobody leads.
-/// Its log may be as long as the others', if little was stored since it died.
+/// Returns the reachable voter with the longest log. A dead node's log can be just as long in an
+/// idle group, and choosing it would leave the group leaderless until the next election.
 fn successor(
     voters: &BTreeSet<NodeId>,
     silent: &BTreeSet<NodeId>,
@@ -212,7 +210,7 @@ fn successor(
     voters.difference(silent).copied().max_by_key(|node_id| matched(*node_id))
 }
 
-/// See [`super::RaftHandle::hand_overs`].
+/// Notifies the transfer subscriber and waits for it; see [`super::RaftHandle::hand_overs`].
 async fn prepare(member: &Member) {
     let leads = member.metrics().state == ServerState::Leader;
     let hand_overs = member.hand_overs.lock().clone();
@@ -220,17 +218,17 @@ async fn prepare(member: &Member) {
     let (preparing, prepared) = oneshot::channel();
     let prepare = async {
         if hand_overs.send(preparing).await.is_ok() {
-            // It is dropped, which counts as an error.
+            // The subscriber signals completion by dropping the sender, which yields an error.
             let _ = prepared.await;
         }
     };
     if tokio::time::timeout(PREPARE_TIMEOUT, prepare).await.is_err() {
-        tracing::warn!("handing leadership over before everything for it was written");
+        tracing::warn!("timed out waiting for pending writes; transferring leadership anyway");
     }
 }
 
 impl Member {
-    /// The stream of appends from `leader` broke. Usually its process is gone.
+    /// Handles a broken append stream from `leader`, which usually means that its process died.
     pub(crate) fn leader_connection_broke(self: &Arc<Self>, leader: NodeId) {
         tracing::info!(leader, "the leader's connection broke");
         let member = self.clone();
@@ -238,7 +236,7 @@ impl Member {
     }
 }
 
-/// Stands for election if `leader` still counts as leader but refuses connections.
+/// Starts an election if `leader` is still the known leader but refuses connections.
 async fn campaign_if_leader_is_dead(member: &Member, leader: NodeId) {
     let before = member.metrics();
     let membership = before.membership_config.membership();
@@ -251,8 +249,8 @@ async fn campaign_if_leader_is_dead(member: &Member, leader: NodeId) {
     if !refuses(&node.peer_address).await {
         return;
     }
-    // A disk that is not ready by then is too slow for this, and so are the others' probably. All get
-    // ready before the first one stands: flushes may end at the same time everywhere.
+    // Give up if the disk is too slow; the peers' disks probably are too. Reserve the term before
+    // the staggered delay, because the flushes may complete simultaneously on all nodes.
     let reserved = member.log.reserve_term(before.vote.leader_id.term + 1);
     if !matches!(tokio::time::timeout(member.config.election.0, reserved).await, Ok(Ok(()))) {
         return;
@@ -263,9 +261,9 @@ async fn campaign_if_leader_is_dead(member: &Member, leader: NodeId) {
     if now.vote != before.vote || now.current_leader != Some(leader) {
         return;
     }
-    tracing::info!(leader, "the leader refuses connections: standing for election");
+    tracing::info!(leader, "the leader refuses connections; starting an election");
     metrics::counter!("raftmq_elections_on_broken_connection_total").increment(1);
-    // The message a leader sends when it hands over; its lease no longer blocks the election.
+    // Simulate a leadership transfer, so that the leader's lease does not block the election.
     let request = TransferLeaderRequest::<TypeConfig>::new(
         now.vote,
         own,
@@ -273,18 +271,18 @@ async fn campaign_if_leader_is_dead(member: &Member, leader: NodeId) {
     );
     match member.raft.handle_transfer_leader(request).await {
         Ok(Ok(())) => (),
-        Ok(Err(error)) => tracing::debug!(%error, "no early election"),
-        Err(error) => tracing::debug!(%error, "no early election"),
+        Ok(Err(error)) => tracing::debug!(%error, "failed to start an early election"),
+        Err(error) => tracing::debug!(%error, "failed to start an early election"),
     }
 }
 
-/// Whether nobody listens at an address any more, or soon.
+/// Returns whether `address` refuses a connection within `PROBES` attempts.
 async fn refuses(address: &str) -> bool {
     for _ in 0..PROBES {
         let connect = raftmq_env::net::Stream::connect(address);
         match tokio::time::timeout(PROBE_TIMEOUT, connect).await {
             Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => return true,
-            // Taken, or taken and lost before that was seen.
+            // The connection was accepted, or accepted and immediately reset.
             Ok(_) => tokio::time::sleep(PROBE_INTERVAL).await,
             Err(_) => return false,
         }
@@ -296,7 +294,7 @@ async fn refuses(address: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// The group was idle, so the dead node has all that the others have.
+    /// In an idle group, a dead node's log is as long as the other logs.
     #[test]
     fn no_dead_node_takes_over() {
         let voters = BTreeSet::from([1, 2, 3, 4]);

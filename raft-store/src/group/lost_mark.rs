@@ -1,11 +1,10 @@
-//! A member that may have lost the end of its log and cannot tell: the log looks whole, and the mark that says how far it
-//! was flushed is gone.
+//! Restricts a member whose log tail is unverified: the log appears intact, but the flush
+//! checkpoint is missing (see `commit_log::recovery`), so acknowledged entries may be lost.
 //!
-//! A majority may have counted on what is lost. So this node does not stand for election, and votes only for candidates
-//! whose logs reach as far as those of all other voters. That ends when it has applied what a leader has committed, or when
-//! no other voter has more than it has.
-//!
-//! Not here: how that is noticed (`commit_log::recovery`).
+//! A quorum may have relied on those entries, which would defeat the election restriction (Raft
+//! thesis §3.6.1). The node therefore starts no election, and votes only for candidates whose logs
+//! are as up to date as every other voter's. This lasts until it has applied a leader's commit
+//! index, or until no other voter's log is ahead of its log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,30 +20,31 @@ use crate::types;
 use crate::types::Node;
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(300);
-/// Whose trouble this is, in the status of the node.
+/// The key of this module's problem in the node status.
 const SOURCE: &str = "log";
 
-/// Runs until this node is known to lack nothing.
+/// Waits until the log tail is verified, then enables elections.
 pub(super) async fn settle(member: Arc<Member>) {
     if !member.log.may_lack_end() {
         return;
     }
-    let text = "the end of the log may be lost: this node does not stand for election before a leader, or all other \
-                voters, have told how far their logs reach";
+    let text = "the log tail may be lost; this node starts no election until a leader or all \
+                other voters have reported their log positions";
     member.note_trouble(SOURCE, text.to_owned());
     while !is_whole(&member).await {
         tokio::time::sleep(LOOK_INTERVAL).await;
     }
     match member.log.note_whole().await {
         Ok(()) => member.note_trouble(SOURCE, String::new()),
-        Err(error) => tracing::warn!(%error, "this node does not stand for election"),
+        Err(error) => tracing::warn!(%error, "failed to mark the log complete; elections stay off"),
     }
     member.raft.runtime_config().elect(member.may_lead());
 }
 
 async fn is_whole(member: &Member) -> bool {
     let metrics = member.metrics();
-    // As a leader has said since this start. It knows what was committed before its term when an entry of its own is.
+    // A leader reported this commit index since startup. It covers all earlier terms only if it is
+    // in the current term (Raft thesis §3.6.2).
     let committed = metrics.cluster_committed.as_ref().map(types::position);
     let is_known = committed.is_some_and(|committed| committed.term == metrics.current_term);
     if is_known && member.shared.applied().position >= committed {
@@ -55,7 +55,7 @@ async fn is_whole(member: &Member) -> bool {
     furthest.is_some_and(|end| member.log.last() >= Some(end))
 }
 
-/// The last entry of that other voter whose log reaches furthest. `None`: not all have answered.
+/// Returns the highest last log position of the other voters, or `None` unless all report one.
 async fn furthest_end(member: &Member, metrics: &Metrics) -> Option<LogPosition> {
     let membership = metrics.membership_config.membership();
     let others = membership.voter_ids().filter(|node_id| *node_id != member.config.node_id);
@@ -69,14 +69,14 @@ async fn furthest_end(member: &Member, metrics: &Metrics) -> Option<LogPosition>
     ends.try_fold(LogPosition { term: 0, index: 0 }, |end, other| Some(end.max(other?)))
 }
 
-/// The last entry of `node`, unless it has lost its disk.
+/// Returns the last log position of `node`, unless it has lost its volume.
 fn last_entry(node: &Node, status: &wire::NodeStatusResponse) -> Option<LogPosition> {
     let end = LogPosition { term: status.last_log_term, index: status.last_log_index };
     (status.is_member && status.volume_id == node.volume_id).then_some(end)
 }
 
 impl Member {
-    /// Refuses a candidate that may lack what this node has lost. `last` is the last entry of its log.
+    /// Rejects a candidate whose log, ending at `last`, may lack entries that this node has lost.
     pub(crate) fn check_candidate(&self, last: Option<wire::LogId>) -> Result<(), Status> {
         let last = last.map(LogPosition::from);
         let is_enough = || self.furthest_end.lock().is_some_and(|end| last >= Some(end));
@@ -84,7 +84,7 @@ impl Member {
             return Ok(());
         }
         Err(Status::unavailable(
-            "this node may have lost the end of its log, and the candidate may lack that, too",
+            "this node may have lost its log tail, and the candidate may lack those entries too",
         ))
     }
 }

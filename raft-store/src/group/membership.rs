@@ -1,12 +1,10 @@
-//! Who belongs to the group, and under which address: the leader's side.
+//! The leader's side of membership changes (Raft thesis §4). The joining side is in `bootstrap`.
 //!
-//! What operators want is part of the membership (`leaving`, `replaces`), and so in the log. The leader
-//! takes the next step towards it, one at a time: a change outlives the leader under which it began.
+//! An operator's intent (`leaving`, `replaces`) is stored in the membership, and so in the log. The
+//! leader works towards it one step at a time, so a change survives a leader change.
 //!
-//! A node that lost its disk comes back under its old id with a new volume id. Nothing is expected of it
-//! that its old self promised: it is a learner first.
-//!
-//! Not here: the other side, a node that asks to be taken in (`bootstrap`).
+//! A node that lost its disk returns with its old node id and a new volume id. It has forgotten its
+//! votes and entries, so it rejoins as a learner (Raft thesis §3.8, §4.2.1).
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -43,91 +41,91 @@ use crate::types::Node;
 use crate::types::NodeId;
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// A voter this close to the leader's last entry serves.
+/// The maximum lag at which a node counts as caught up.
 pub(super) const CAUGHT_UP_ENTRIES: u64 = 256;
-/// A learner has caught up when it has every entry that the leader had this many checks ago.
+/// A learner has caught up when it has every entry that the leader had this many polls ago.
 const CAUGHT_UP_LOOKS: usize = 4;
-/// How long a process must be gone before another one at another address gets its node id: longer than it
-/// takes to restart it.
+/// The time for which a process must be unreachable before a process at another address may take
+/// its node id. It is longer than a restart.
 const GONE: Duration = Duration::from_secs(10);
-/// Size limit of a request to join: the addresses in it become part of the membership.
+/// The size limit of a join request, whose addresses become part of the membership.
 const JOIN_BYTES_MAX: usize = 4096;
-/// Longest wait for another change to be committed: an operator's call ends after 10 s.
+/// The maximum wait for a concurrent change to commit. Admin requests time out after 10 s.
 const CHANGE_WAIT: Duration = Duration::from_secs(5);
 
 type Change = ChangeMembers<NodeId, Node>;
 
-/// Why the members of the group are not changed.
+/// An error from a membership change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
-    /// Only the leader changes members.
-    #[error("this node does not lead the broker group any more: try again")]
+    /// This node is not the leader.
+    #[error("this node is no longer the leader of the broker group; try again")]
     NotLeader,
-    /// Another change has not been committed in time.
-    #[error("the last change of members is not committed yet: try again")]
+    /// A concurrent change did not commit in time.
+    #[error("the previous membership change is not committed yet; try again")]
     Busy,
-    /// One change at a time.
-    #[error("{0}: wait until that is done (`raftmq cluster status`), or remove that node")]
+    /// Another node is still being added or removed.
+    #[error("{0}; wait until that finishes (see `raftmq cluster status`), or remove that node")]
     UnderWay(String),
-    /// The new node does not answer.
-    #[error("no node answers at {address}, which must be the peer port of the new node: {why}")]
+    /// The new node is unreachable.
+    #[error("no node responds at {address}, which must be the peer port of the new node: {why}")]
     Unreachable {
         /// The address that was tried.
         address: String,
-        /// What went wrong.
+        /// The error of the status request.
         why: String,
     },
-    /// The new node cannot be had.
+    /// The new node is not eligible to join.
     #[error("the node at {address} {why}")]
     Unusable {
-        /// Its address.
+        /// The peer address of the node.
         address: String,
-        /// What is wrong with it.
+        /// The reason, worded as a predicate of "the node".
         why: String,
     },
-    /// No such node.
+    /// The node is not a member.
     #[error("node {0} is not a member of this broker group")]
     Unknown(NodeId),
-    /// Without the node the others could not commit anything.
+    /// The remaining voters could not form a quorum without the node.
     #[error(
-        "without node {node_id} the group would have {voters} voters, of which {needed} must be up to date, \
-         but only {serving} are: {missing}"
+        "without node {node_id} the group would have {voters} voters, of which {needed} must be up \
+         to date, but only {serving} are: {missing}"
     )]
     Majority {
-        /// The node that was to go.
+        /// The node to remove.
         node_id: NodeId,
-        /// Voters that would be left.
+        /// The number of remaining voters.
         voters: usize,
-        /// A majority of them.
+        /// The quorum size of the remaining voters.
         needed: usize,
-        /// Those that answer and have caught up.
+        /// The number of remaining voters that are reachable and caught up.
         serving: usize,
-        /// What is wrong with the others.
+        /// The reasons why the other voters do not count.
         missing: String,
     },
-    /// Raft refused it.
-    #[error("the change was not made: {0}")]
+    /// Raft rejected the change.
+    #[error("membership change failed: {0}")]
     Raft(String),
 }
 
-/// How far a node is that was added.
+/// The progress of a node that is being added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Added {
-    /// Its id.
+    /// The id of the node.
     pub node_id: NodeId,
-    /// Whether it votes, and the node that it replaces is gone.
+    /// Whether the node is a voter and any node that it replaces has been removed.
     pub done: bool,
-    /// Entries of the leader's log that it lacks.
+    /// The number of entries by which the node lags behind the leader.
     pub lag_entries: u64,
-    /// Entries that the leader's log has had.
+    /// The length of the leader's log, including purged entries.
     pub log_entries: u64,
 }
 
-/// Why a node is not taken in.
+/// The reason code and message for a rejected join request.
 pub(super) struct JoinError(pub(super) Reason, pub(super) String);
 
 impl Member {
-    /// Answers a node that says who it is and where.
+    /// Handles a join request.
     pub(crate) async fn admit(&self, request: wire::JoinRequest) -> wire::JoinResponse {
         let result = self.judge(&request).await;
         let (reason, refusal) = match result {
@@ -159,17 +157,17 @@ impl Member {
         let (config, group_id) = (&self.config, self.log.identity().group_id);
         let not_now = |text: String| Err(JoinError(Reason::NotNow, text));
         if request.encoded_len() > JOIN_BYTES_MAX {
-            return not_now(format!("a request to join has at most {JOIN_BYTES_MAX} bytes"));
+            return not_now(format!("join request exceeds the limit of {JOIN_BYTES_MAX} bytes"));
         }
         if (&request.cluster, &request.group) != (&config.cluster, &config.group) {
             return not_now(format!(
-                "node {} is of group {} in cluster {}",
+                "node {} belongs to group {} in cluster {}",
                 config.node_id, config.group, config.cluster
             ));
         }
         if !self.is_member() || ![0, group_id].contains(&request.group_id) {
             return not_now(format!(
-                "node {} is not of group {:016x}",
+                "node {} is not a member of group {:016x}",
                 config.node_id, request.group_id
             ));
         }
@@ -189,32 +187,32 @@ impl Member {
                 let place = self.directory.get(request.node_id).unwrap_or_else(|| known.clone());
                 ask_owner(&place, request).await?;
                 not_now(format!(
-                    "node {} has lost its data, and a group of two nodes can do nothing without it. Start it with its old \
-                     data. If that is gone for good, stop both nodes, and make a new group of what node {} has: `raftmq \
-                     cluster recover --data-dir` with its data directory",
+                    "node {} has lost its data, and a group of two nodes has no quorum without it; \
+                     start it with its old data or, if that is permanently lost, stop both nodes \
+                     and run `raftmq cluster recover --data-dir` on the data directory of node {}",
                     request.node_id, config.node_id
                 ))
             }
             _ if !self.is_in_touch() => not_now(
-                "the group has no leader; it elects one when a majority of its nodes runs with their data. If that is \
-                 gone for good, see what `raftmq cluster recover` can save"
+                "the group has no leader and needs a quorum of nodes running with their data to \
+                 elect one; if that data is permanently lost, run `raftmq cluster recover`"
                     .to_owned(),
             ),
-            _ if !leads => not_now(format!("node {} does not lead", config.node_id)),
-            _ if !is_committed => not_now("a change of members is under way".to_owned()),
+            _ if !leads => not_now(format!("node {} is not the leader", config.node_id)),
+            _ if !is_committed => not_now("a membership change is in progress".to_owned()),
             Some(known) => self.replace_disk(known, request).await,
-            // It knows the group, and so was in it.
+            // The node has the group id, so it was a member before.
             None if request.group_id == group_id => Err(JoinError(
                 Reason::NotAMember,
                 format!(
-                    "node {} was removed from the group: its process can be stopped",
+                    "node {} was removed from the group; its process can be stopped",
                     request.node_id
                 ),
             )),
             None => Err(JoinError(
                 Reason::NotAMember,
                 format!(
-                    "node {} is not a member of the group. To add it: raftmq cluster add-node {}",
+                    "node {} is not a member of the group; add it with: raftmq cluster add-node {}",
                     request.node_id,
                     quoted(&request.peer_address)
                 ),
@@ -222,8 +220,8 @@ impl Member {
         }
     }
 
-    /// A member has started, or has not heard from a leader. It may have moved: from now on this node
-    /// connects to its new address.
+    /// Verifies the process of a member that restarted or lost leader contact. If the member has
+    /// moved, this node connects to its new address from now on.
     async fn recognize(&self, known: &Node, request: &wire::JoinRequest) -> Result<(), JoinError> {
         let place = self.directory.get(request.node_id).unwrap_or_else(|| known.clone());
         let moved = joining(request, known);
@@ -234,7 +232,7 @@ impl Member {
             Owner::Newcomer => (),
             Owner::Gone | Owner::Another => {
                 let text =
-                    format!("this node cannot be reached at its address {}", moved.peer_address);
+                    format!("this node is unreachable at its address {}", moved.peer_address);
                 return Err(JoinError(Reason::NotNow, text));
             }
         }
@@ -242,15 +240,15 @@ impl Member {
             tracing::info!(
                 node_id = request.node_id,
                 address = moved.peer_address,
-                "a member has moved"
+                "member address changed"
             );
             self.directory.move_to(request.node_id, moved);
         }
         Ok(())
     }
 
-    /// For the only voter, which `request` describes: if it is not where its log says, a copy of it may have been started,
-    /// and it may run there itself.
+    /// Checks the sole voter, described by `request`, after an address change: it may be a copy of
+    /// a node that still runs at the recorded address.
     pub(super) async fn check_moved(&self, request: &wire::JoinRequest) -> Result<(), JoinError> {
         let metrics = self.server_metrics();
         let recorded = metrics.membership_config.membership().get_node(&request.node_id);
@@ -260,7 +258,7 @@ impl Member {
         }
     }
 
-    /// A member came back with another disk, unless that is a second process with the same node id.
+    /// Readmits a member with a new volume, unless it is a second process with the same node id.
     async fn replace_disk(
         &self,
         known: &Node,
@@ -278,7 +276,7 @@ impl Member {
         self.record(request).await
     }
 
-    /// Puts volume, addresses and feature level of a member on record.
+    /// Records a member's volume, addresses and feature level in the membership.
     async fn record(&self, request: &wire::JoinRequest) -> Result<(), JoinError> {
         let not_now = |error: ChangeError| JoinError(Reason::NotNow, error.to_string());
         let (_one_at_a_time, metrics) = self.begin_change().await.map_err(not_now)?;
@@ -290,8 +288,8 @@ impl Member {
         feature_level::check(stored.membership(), node_id, &joining)
             .map_err(|why| JoinError(Reason::MustEnd, why))?;
         let mut based_on = *stored.log_id();
-        // With another disk it begins as a learner. It stays on record all the time: its place is kept
-        // should this leader end here.
+        // A member with a new volume is demoted to learner instead of removed, so that it remains a
+        // member if this leader fails between the two changes.
         if known.volume_id != request.volume_id && stored.voter_ids().any(|id| id == node_id) {
             let change = ChangeMembers::RemoveVoters(BTreeSet::from([node_id]));
             based_on = self.change(based_on, change).await.map_err(not_now)?;
@@ -300,8 +298,8 @@ impl Member {
         self.change(based_on, change).await.map(drop).map_err(not_now)
     }
 
-    /// Changes the membership, unless that is no longer the one of the entry `based_on`, and waits until the
-    /// change is committed. Voters that go become learners. Returns the entry of the new membership.
+    /// Commits `change` if the current membership is still the entry `based_on`. Removed voters
+    /// become learners. Returns the log id of the new membership.
     async fn change(
         &self,
         based_on: Option<types::LogId>,
@@ -322,12 +320,12 @@ impl Member {
     }
 }
 
-/// Whether the group has only one other voter, which can neither lead nor commit anything without this one.
+/// Returns whether `node_id` is one of exactly two voters, so that every quorum requires it.
 fn is_one_of_two(voters: BTreeSet<NodeId>, node_id: NodeId) -> bool {
     voters.len() == 2 && voters.contains(&node_id)
 }
 
-/// The member `known` as it describes itself now.
+/// Returns the record `known`, updated from the member's join request.
 fn joining(request: &wire::JoinRequest, known: &Node) -> Node {
     Node {
         peer_address: request.peer_address.clone(),
@@ -336,7 +334,7 @@ fn joining(request: &wire::JoinRequest, known: &Node) -> Node {
         volume_id: request.volume_id.clone(),
         feature_level: request.feature_level,
         version: request.version.clone(),
-        // The epoch of a volume never falls, so an older copy cannot erase the evidence.
+        // A volume's epoch never decreases, so an older copy cannot hide that it is stale.
         epoch: if known.volume_id == request.volume_id {
             known.epoch.max(request.epoch)
         } else {
@@ -346,28 +344,26 @@ fn joining(request: &wire::JoinRequest, known: &Node) -> Node {
     }
 }
 
-/// Who answers where a member is or was.
+/// The process found at a member's current or former address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Owner {
-    /// The process that asks.
+    /// The process that sent the join request.
     Newcomer,
-    /// Nobody.
+    /// No process responds.
     Gone,
-    /// Somebody else, who does not have its node id.
+    /// An unrelated process, which does not have the member's volume.
     Another,
 }
 
-/// Asks at the address of `place` who is there.
-///
-/// # Errors
-/// The node id belongs to another process than the one that sent `request`, which lives there or may live.
+/// Identifies the process at the address of `place`. Fails if a process other than the sender of
+/// `request` owns the node id, or may own it.
 async fn ask_owner(place: &Node, request: &wire::JoinRequest) -> Result<Owner, JoinError> {
     let (node_id, address) = (request.node_id, &place.peer_address);
     let asked = raftmq_env::time::Instant::now();
     let taken = || {
         let text = format!(
-            "node id {node_id} is taken: that node runs at {address}. Give this one an id of its own \
-             (node_id) and an empty data directory, and add it with: raftmq cluster add-node"
+            "node id {node_id} is taken by the node at {address}; give this node a unique node_id \
+             and an empty data directory, then add it with: raftmq cluster add-node"
         );
         Err(JoinError(Reason::MustEnd, text))
     };
@@ -380,34 +376,36 @@ async fn ask_owner(place: &Node, request: &wire::JoinRequest) -> Result<Owner, J
         Err(_) if asked.elapsed() >= ASK_TIMEOUT && connects(address).await => Err(JoinError(
             Reason::NotNow,
             format!(
-                "the process that has node id {node_id} takes connections at {address} and does not \
-                 answer. End it first"
+                "the process with node id {node_id} accepts connections at {address} but does not \
+                 respond; stop it first"
             ),
         )),
         Err(_) => Ok(Owner::Gone),
     }
 }
 
-/// Whether something listens at an address.
+/// Returns whether a connection to `address` can be established.
 pub(crate) async fn connects(address: &str) -> bool {
     let connect = raftmq_env::net::Stream::connect(address);
     matches!(tokio::time::timeout(ASK_TIMEOUT, connect).await, Ok(Ok(_)))
 }
 
-/// Whether `node` itself answers at the address that it has given.
+/// Requests the status at the address of `node`, and verifies that it comes from that node.
 pub(super) async fn answers_as(node: &Node) -> Result<wire::NodeStatusResponse, String> {
     let address = &node.peer_address;
     match ask_status(address).await {
         Ok(status) if status.volume_id == node.volume_id => Ok(status),
-        Ok(status) => Err(format!("node {} answers at {address}", status.node_id)),
-        Err(why) => Err(format!("nobody answers at {address}: {why}")),
+        Ok(status) => Err(format!("node {} responds at {address}", status.node_id)),
+        Err(why) => Err(format!("no response from {address}: {why}")),
     }
 }
 
 impl RaftHandle {
-    /// Adds the new node whose peer port is at `address`: as a learner, which becomes a voter when it has
-    /// caught up. With `replaces`, that node leaves in the same moment. Returns as soon as the group has it
-    /// on record; the leader does the rest, and another call, with `has_begun`, tells how far it is.
+    /// Adds the node at the peer address `address` as a learner, which becomes a voter once it has
+    /// caught up (Raft thesis §4.2.1). The node `replaces` is removed at the same time.
+    ///
+    /// Returns once the learner is committed; the leader completes the change in the background.
+    /// Call it again with `has_begun` to poll the progress.
     ///
     /// # Errors
     /// See [`ChangeError`].
@@ -438,26 +436,26 @@ impl RaftHandle {
             if known.volume_id == status.volume_id {
                 if replaces != 0 && !has_begun && known.replaces != replaces {
                     return unusable(format!(
-                        "is a member already, as node {node_id}: it cannot replace another node. To remove node \
-                         {replaces}: raftmq cluster remove-node {replaces}"
+                        "is already a member (node {node_id}) and cannot replace another node; to \
+                         remove node {replaces}, run: raftmq cluster remove-node {replaces}"
                     ));
                 }
                 return Ok(progress(&metrics, node_id, replaces));
             }
             return unusable(format!(
-                "has node id {node_id}, which belongs to the member at {}. Give it an id of its own",
+                "has node id {node_id}, which belongs to the member at {}; give it a unique id",
                 known.peer_address
             ));
         }
         if !is_blank(&status) && status.group_id != member.log.identity().group_id {
             return unusable(format!(
-                "has data of another group, with id {:016x}: empty its data directory first",
+                "has data of another group, with id {:016x}; empty its data directory first",
                 status.group_id
             ));
         }
         if status.is_member {
             return unusable(
-                "has not heard yet that it was removed: try again in a moment".to_owned(),
+                "has not learned of its removal yet; try again shortly".to_owned(),
             );
         }
         if replaces != 0 && membership.get_node(&replaces).is_none() {
@@ -469,7 +467,7 @@ impl RaftHandle {
             return unusable(format!("cannot be added: {why}"));
         }
         if let Err(why) = answers_as(&node).await {
-            return unusable(format!("gives an address that does not lead to it: {why}"));
+            return unusable(format!("is not reachable at its advertised address: {why}"));
         }
         let change = ChangeMembers::AddNodes(BTreeMap::from([(node_id, node)]));
         member.change(*metrics.membership_config.log_id(), change).await?;
@@ -490,20 +488,20 @@ fn progress(metrics: &Metrics, node_id: NodeId, replaces: NodeId) -> Added {
     }
 }
 
-/// Entries that the leader's log has had, and how many of them a node lacks.
+/// Returns the length of the leader's log and the number of entries by which a node lags.
 fn lag(metrics: &Metrics, node_id: NodeId) -> (u64, u64) {
     let entries = metrics.last_log_index.map_or(0, |last| last + 1);
     (entries, entries.saturating_sub(matched(metrics, node_id).map_or(0, |last| last + 1)))
 }
 
-/// The last entry that a node has confirmed.
+/// Returns the highest index known to be replicated on a node (Raft's `matchIndex`).
 pub(super) fn matched(metrics: &Metrics, node_id: NodeId) -> Option<u64> {
     metrics.replication.as_ref()?.get(&node_id)?.as_ref().map(|id| id.index)
 }
 
 impl RaftHandle {
-    /// Removes a node. Returns as soon as the group has that on record; the leader does the rest, and
-    /// gives leadership away before if it is to go itself.
+    /// Removes a node. Returns once the intent is committed; the leader completes the change in the
+    /// background. A leader that is removed transfers leadership first (Raft thesis §4.2.2).
     ///
     /// # Errors
     /// See [`ChangeError`].
@@ -541,8 +539,8 @@ impl Member {
         Ok((guard, metrics))
     }
 
-    /// Keeps in mind whether the group has other voters: they would have what this one loses. One that is still
-    /// copying has not.
+    /// Durably records whether the group has other voters, from which this node could recover lost
+    /// data. Learners do not count, because they are still copying the log.
     pub(super) async fn note_others(&self) {
         let metrics = self.server_metrics();
         let mut voters = metrics.membership_config.membership().voter_ids().peekable();
@@ -553,19 +551,19 @@ impl Member {
         let has_others = voters.any(|node_id| node_id != self.config.node_id);
         let text = match has_others && self.config.members.len() == 1 {
             true => {
-                "`members` names only this node, which would create a second group after losing its disk: add the \
-                     other nodes there and restart it"
+                "`members` names only this node, which would create a second group after losing \
+                 its disk; add the other nodes to `members` and restart this node"
             }
             false => "",
         };
         self.note_trouble("members", text.to_owned());
         if has_others != identity.has_others {
-            // A log that cannot be written ends the process.
+            // A failed log write terminates the process.
             let _ = self.log.store_identity(Identity { has_others, ..identity }).await;
         }
     }
 
-    /// Refuses a change while one of another node than `but` is under way.
+    /// Rejects a change while any node other than `but` is being added or removed.
     fn check_idle(&self, metrics: &Metrics, but: NodeId) -> Result<(), ChangeError> {
         let membership = metrics.membership_config.membership();
         let is_learner = |node_id| membership.learner_ids().any(|id| id == node_id);
@@ -580,7 +578,7 @@ impl Member {
     }
 }
 
-/// While this node leads: takes the next step of a change of members, its own or that of an earlier leader.
+/// On the leader, advances pending membership changes, even if an earlier leader started them.
 pub(super) async fn reconcile(member: Arc<Member>) {
     let mut last_indexes = VecDeque::new();
     loop {
@@ -595,16 +593,16 @@ pub(super) async fn reconcile(member: Arc<Member>) {
             if last_indexes.len() > CAUGHT_UP_LOOKS { last_indexes.pop_front() } else { None };
         let has_caught_up = |node_id| before.is_some_and(|last| matched(&metrics, node_id) >= last);
         match next_step(&member, &metrics, has_caught_up).await {
-            Some(Step::Change(why, change)) => {
-                tracing::info!(?change, "{why}");
+            Some(Step::Change(reason, change)) => {
+                tracing::info!(?change, reason, "changing the membership");
                 let based_on = *metrics.membership_config.log_id();
                 if let Err(error) = member.change(based_on, change).await {
-                    tracing::warn!(%error, "could not change the members");
+                    tracing::warn!(%error, "failed to change the membership");
                 }
             }
             Some(Step::HandOver) => {
                 if let Err(error) = leadership::transfer(&member, None).await {
-                    tracing::warn!(error, "this node is to leave the group and cannot hand over");
+                    tracing::warn!(error, "failed to transfer leadership before leaving the group");
                 }
             }
             None => (),
@@ -612,24 +610,24 @@ pub(super) async fn reconcile(member: Arc<Member>) {
     }
 }
 
-/// Why a node would not help to commit anything now.
+/// Checks that a node is reachable and caught up, so that it can contribute to a quorum.
 async fn check_serving(member: &Member, metrics: &Metrics, node_id: NodeId) -> Result<(), String> {
     let fetching = || Err(format!("node {node_id} is still fetching segments"));
     if node_id == member.config.node_id {
         return if member.segments.is_fetching() { fetching() } else { Ok(()) };
     }
-    // Asked, since it may have died a moment ago: a change that lacks a majority cannot be taken back.
+    // Probe the node, which may have just died: a change without a quorum cannot be undone.
     let node = member.directory.get(node_id).unwrap_or_default();
-    let status = answers_as(&node).await.map_err(|_| format!("node {node_id} does not answer"))?;
+    let status = answers_as(&node).await.map_err(|_| format!("node {node_id} is unreachable"))?;
     match lag(metrics, node_id) {
         // A snapshot has no message bodies, so the node is not a full copy yet.
         _ if status.is_fetching => fetching(),
         (_, 0..=CAUGHT_UP_ENTRIES) => Ok(()),
-        (_, lag) => Err(format!("node {node_id} lacks {lag} entries")),
+        (_, lag) => Err(format!("node {node_id} lags by {lag} entries")),
     }
 }
 
-/// Refuses to remove a node when the others could not commit anything then.
+/// Rejects the removal of a node if the remaining voters could not form a quorum.
 async fn check_majority_without(
     member: &Member,
     metrics: &Metrics,
@@ -645,14 +643,14 @@ async fn check_majority_without(
         return Ok(());
     }
     let missing =
-        if left.is_empty() { "it is the last one".to_owned() } else { missing.join(", ") };
+        if left.is_empty() { "it is the last voter".to_owned() } else { missing.join(", ") };
     Err(ChangeError::Majority { node_id, voters: left.len(), needed, serving, missing })
 }
 
 enum Step {
-    /// Why, and what.
+    /// A membership change, with a description for logging.
     Change(&'static str, Change),
-    /// This node is to go, and another one to remove it.
+    /// This node is leaving, so another leader must remove it.
     HandOver,
 }
 
@@ -663,8 +661,9 @@ async fn next_step(
 ) -> Option<Step> {
     let membership = metrics.membership_config.membership();
     if let [_, target] = &membership.get_joint_config()[..] {
+        // Leave the joint configuration of an interrupted change (Raft thesis §4.3).
         let change = ChangeMembers::ReplaceAllVoters(target.clone());
-        return Some(Step::Change("finishing a change of voters", change));
+        return Some(Step::Change("completing joint consensus", change));
     }
     let own = member.config.node_id;
     let set =
@@ -675,13 +674,13 @@ async fn next_step(
         match (voters.contains(&node_id), node.leaving) {
             (true, true) if check_majority_without(member, metrics, node_id).await.is_err() => {
                 let stays = Node { leaving: false, ..node.clone() };
-                let why = "a node cannot be removed: the others would lack a majority";
+                let why = "cancelling a removal that would leave no quorum";
                 return Some(Step::Change(why, set(node_id, stays)));
             }
             (true, true) if node_id == own => return Some(Step::HandOver),
             (true, true) => {
                 let change = ChangeMembers::RemoveVoters(only);
-                return Some(Step::Change("a node stops voting, to be removed", change));
+                return Some(Step::Change("demoting a leaving voter", change));
             }
             (false, true) => {
                 let change = ChangeMembers::RemoveNodes(only);
@@ -692,11 +691,11 @@ async fn next_step(
                     && check_serving(member, metrics, node_id).await.is_ok() =>
             {
                 let old = membership.get_node(&node.replaces).filter(|_| node.replaces != 0);
-                // The only voter can hand over to nobody else.
+                // A sole voter has no transfer target, so the new node is promoted first.
                 let old = old.filter(|_| voters.len() > 1);
                 let Some(old) = old else {
                     let change = ChangeMembers::AddVoterIds(only);
-                    return Some(Step::Change("a node has caught up and becomes a voter", change));
+                    return Some(Step::Change("promoting a caught-up learner", change));
                 };
                 if node.replaces == own {
                     return Some(Step::HandOver);
@@ -708,7 +707,7 @@ async fn next_step(
                     set(node_id, Node { replaces: 0, ..node.clone() }),
                 ]);
                 return Some(Step::Change(
-                    "a node has caught up and takes another one's place",
+                    "replacing a voter with a caught-up learner",
                     change,
                 ));
             }
@@ -716,21 +715,21 @@ async fn next_step(
             (true, false) if node.replaces != 0 => {
                 let taken = set(node_id, Node { replaces: 0, ..node.clone() });
                 let Some(old) = membership.get_node(&node.replaces) else {
-                    return Some(Step::Change("the node that was to be replaced is gone", taken));
+                    return Some(Step::Change("the replaced node is already removed", taken));
                 };
                 let leaves = set(node.replaces, Node { leaving: true, ..old.clone() });
                 let change = ChangeMembers::Batch(vec![leaves, taken]);
-                return Some(Step::Change("a new voter takes another one's place", change));
+                return Some(Step::Change("marking a replaced node as leaving", change));
             }
             (_, false) => (),
         }
     }
     let recorded = membership.get_node(&own)?;
     let moved = member.own_node();
-    // One that is too old may lead until it applies the entry that ends it.
+    // A node below the group's feature level can lead until it applies the entry that stops it.
     let fits = feature_level::check(membership, own, &moved).is_ok();
     (fits && !types::is_up_to_date(recorded, &moved)).then(|| {
         let moved = Node { leaving: recorded.leaving, replaces: recorded.replaces, ..moved };
-        Step::Change("this node has moved, or has another version", set(own, moved))
+        Step::Change("updating the leader's membership record", set(own, moved))
     })
 }

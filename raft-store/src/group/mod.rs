@@ -1,8 +1,13 @@
-//! One node's part in its broker group: the handle the broker works with.
+//! A node's participation in its broker group (one Raft group).
 //!
-//! Raft runs on a runtime of its own, so that heartbeats and votes do not queue behind client work.
+//! [`RaftGroup`] owns the node and its background tasks. [`RaftHandle`] is the broker's cloneable
+//! handle. Both wrap a `Member`, the shared context to which the submodules add methods.
 //!
-//! Not here: commands (opaque bytes), topics, routes.
+//! Raft assumes that a node never forgets its votes and entries (Raft thesis §3.8). Because disks
+//! can be lost or copied, a node must be *admitted* with its current volume before it stores
+//! entries. It must be a *member*, and its process *confirmed* by a peer, before it votes.
+//!
+//! Raft runs on a dedicated runtime, so that heartbeats and votes do not queue behind client work.
 
 mod backup;
 mod bootstrap;
@@ -86,58 +91,58 @@ use crate::types::NodeId;
 use crate::types::TypeConfig;
 use raftmq_env::task::Threads;
 
-/// Threads of the Raft runtime: one may be in a slow read while the other answers heartbeats.
+/// The threads of the Raft runtime. One handles heartbeats while the other is in a slow read.
 const RAFT_THREADS: usize = 2;
-/// Requests that one connection of a peer may have under way: each of its clients may wait for messages.
+/// The maximum concurrent requests per peer connection. Each forwarded long poll uses one.
 const STREAMS_MAX: u32 = 16_384;
 
-/// What a node of a group needs to know.
+/// The configuration of one node of a broker group.
 #[derive(Clone)]
 pub struct RaftConfig {
-    /// Name of the cluster.
+    /// The name of the cluster.
     pub cluster: String,
-    /// Name of the broker group.
+    /// The name of the broker group.
     pub group: String,
-    /// This node.
+    /// The id of this node.
     pub node_id: NodeId,
-    /// Directory for everything durable.
+    /// The data directory.
     pub directory: PathBuf,
-    /// Founding members: node id and peer address (`host:port`), this node included.
+    /// The node ids and peer addresses (`host:port`) of the initial members, including this node.
     pub members: Vec<(NodeId, String)>,
-    /// `host:port` at which this node listens for the others.
+    /// The `host:port` on which this node listens for peers.
     pub peer_listen: String,
-    /// `host:port` that clients (and forwarding nodes) dial.
+    /// The `host:port` to which clients and forwarding nodes connect.
     pub client_address: String,
-    /// First port for classic clients; 0 without one.
+    /// The first port for remoting clients, or 0 if remoting is disabled.
     pub remoting_port: u32,
-    /// When an append counts as done.
+    /// Whether an append completes before or after `fdatasync`.
     pub flush: FlushMode,
-    /// The size at which this node seals a segment when it leads.
+    /// The size at which this node, as leader, seals a segment.
     pub segment_bytes: u64,
-    /// How often a leader shows that it is alive.
+    /// The interval between the leader's heartbeats.
     pub heartbeat: Duration,
-    /// Shortest and longest time from the end of a leader's lease until a follower stands for election. The
-    /// longest one is also the length of the lease of a silent leader.
+    /// The minimum and maximum election timeout (Raft thesis §3.4), counted from the expiry of the
+    /// leader lease. The maximum is also the lease duration.
     pub election: (Duration, Duration),
-    /// The limit for all bulk transfers of this node together: snapshots, segments, backups and the object store. 0 means
-    /// no limit. A change takes effect at once.
+    /// The combined rate limit for snapshots, segments, backups and the object store, or 0 for no
+    /// limit. Changes take effect immediately.
     pub transfer_bytes_per_second: Arc<AtomicU64>,
-    /// Time in which all closed segments are read once, to find damage.
+    /// The time in which the scrubber reads all closed segments once to detect corruption.
     pub scrub_interval: Duration,
-    /// Where old entries lie: a directory, or the URL of a bucket.
+    /// The directory or bucket URL for tiered storage.
     pub tier_to: Option<String>,
-    /// Most memory for entries that were fetched from there.
+    /// The capacity of the memory cache for entries read from tiered storage.
     pub tier_cache_bytes: u64,
-    /// Settings that should be the same on all nodes of the group, for operators to compare.
+    /// The settings that should be equal on all nodes, reported so that operators can compare them.
     pub settings: HashMap<String, String>,
-    /// The highest feature level that this node has. Nothing newer is written while any member has a lower one.
+    /// The highest feature level that this node supports. The group uses its members' minimum.
     pub feature_level: u32,
-    /// What to do when the disk fails.
+    /// The handler that is called when the disk fails.
     pub on_fatal: FatalHandler,
 }
 
 impl RaftConfig {
-    /// This node as the group should have it on record.
+    /// Returns the record that the membership should have for this node.
     fn own_node(&self, identity: Identity) -> Node {
         Node {
             peer_address: self.own_peer_address(),
@@ -157,87 +162,89 @@ impl RaftConfig {
     }
 }
 
-/// Why a node could not start.
+/// An error that prevents a node from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The commit log.
+    /// The commit log could not be opened.
     #[error(transparent)]
     Log(#[from] OpenError),
-    /// The tables, a snapshot or a socket.
-    #[error("could not start node: {0}")]
+    /// An operation on the state store, a snapshot or a socket failed.
+    #[error("failed to start the node: {0}")]
     Io(#[from] io::Error),
-    /// The data directory is being filled from a backup, or that was interrupted.
+    /// A restore into the data directory is in progress or was interrupted.
     #[error(
-        "{} holds only a part of a backup. Nothing was changed. Wait until `raftmq backup restore` is done; if it \
-         was interrupted, delete the directory and restore again",
+        "{} contains a partially restored backup and was not changed; wait for `raftmq backup \
+         restore` to finish or, if it was interrupted, delete the directory and restore again",
         .0.display()
     )]
     Restoring(PathBuf),
-    /// Another process uses the data directory.
+    /// Another process has locked the data directory.
     #[error("{} is in use by another process", .0.display())]
     InUse(PathBuf),
-    /// Nothing can be written.
-    #[error("the disk of {} is full: make room there", .0.display())]
+    /// The disk has too little free space to open the state store.
+    #[error("the disk of {} is full; free some space", .0.display())]
     DiskFull(PathBuf),
-    /// The log is on another disk than the rest.
+    /// The log directory is on a different mount than the data directory.
     #[error(
-        "{} is a separate mount. Put the whole data directory on one: files from other nodes cannot be moved to the log, and \
-         nobody would notice when its disk is full",
+        "{} is a separate mount; put the whole data directory on one mount, because files from \
+         peers cannot be moved into the log otherwise and its free space is not monitored",
         .0.display()
     )]
     LogApart(PathBuf),
-    /// The log lost entries that the tables have.
+    /// The log has lost entries that the state store has applied, and the node has no peer.
     #[error(
-        "the commit log ends before index {next}, and the tables point to entries up to {applied}: \
-         what was flushed is gone. Nothing was changed. This group has no other node that could supply \
-         the entries: restore the data directory from a backup, or see what `raftmq cluster recover` can save"
+        "flushed entries are missing: the commit log ends before index {next}, but the state store \
+         has applied up to {applied}; nothing was changed, and no other node can supply the \
+         entries; restore the data directory from a backup, or run `raftmq cluster recover`"
     )]
     LogBehindTables {
-        /// Index after the last entry of the log.
+        /// The index after the last entry of the log.
         next: u64,
-        /// Last applied index.
+        /// The last applied index.
         applied: u64,
     },
     /// An entry that must be applied cannot be read, and the node has no peer.
     #[error(
-        "log entry {index} must be applied, and cannot be read ({why}). Nothing was changed. This group has no other node \
-         that could supply it: restore the data directory from a backup, or see what `raftmq cluster recover` can save"
+        "log entry {index} must be applied but cannot be read ({why}); nothing was changed, and no \
+         other node can supply it; restore the data directory from a backup, or run \
+         `raftmq cluster recover`"
     )]
     EntryLost {
         /// The index of the entry.
         index: u64,
-        /// What is wrong with it.
+        /// The reason why the entry cannot be read.
         why: String,
     },
-    /// Log and tables are of different groups.
+    /// The log and the state store belong to different groups.
     #[error(
-        "the log and the tables are of different groups ({0}). Nothing was deleted, since this group has no other node: \
-         put the `log`, `state` and `snapshots` of one group into the data directory"
+        "the log and the state store belong to different groups ({0}); nothing was deleted, \
+         because this group has no other node; put the `log`, `state` and `snapshots` of one group \
+         into the data directory"
     )]
     Mixed(String),
-    /// The tables cannot be read and cannot be made again.
+    /// The state store is unreadable and cannot be rebuilt.
     #[error(
-        "neither the tables in {} nor a snapshot can be read ({why}), and the log does not reach back to its first \
-         entry. The log is as it was. This group has no other node to copy from. If a newer version of raftmq wrote \
-         them, start that one again; otherwise see what `raftmq cluster recover` can save, with a backup if you have one",
+        "cannot read the state store in {} or a snapshot ({why}), and cannot rebuild it, because \
+         the log no longer starts at its first entry and this group has no other node; the log was \
+         not changed; if a newer raftmq version wrote the data, start that version again; \
+         otherwise run `raftmq cluster recover`, with a backup if you have one",
         directory.display()
     )]
     TablesLost {
-        /// Where the tables are.
+        /// The directory of the state store.
         directory: PathBuf,
-        /// What is wrong with them.
+        /// The reason why the state store cannot be read.
         why: String,
     },
-    /// The group uses what this version does not know.
+    /// The group's feature level is higher than this node's.
     #[error("{0}")]
     TooOld(String),
-    /// Raft refused its configuration or its stored state.
-    #[error("raft could not start: {0}")]
+    /// Raft rejected its configuration or its stored state.
+    #[error("failed to start raft: {0}")]
     Raft(String),
 }
 
 impl StartError {
-    /// Whether all would be well if the disk had room.
     fn is_full_disk(&self) -> bool {
         match self {
             Self::Io(error) | Self::Log(OpenError::Io(error)) => files::is_full(error),
@@ -247,7 +254,7 @@ impl StartError {
     }
 }
 
-/// Everything of a node that its services share.
+/// The context that a node's tasks and services share.
 pub(crate) struct Member {
     pub(crate) config: RaftConfig,
     pub(crate) raft: Raft<TypeConfig, StateMachine>,
@@ -257,75 +264,75 @@ pub(crate) struct Member {
     pub(crate) snapshots: SnapshotDirectory,
     pub(crate) segments: Arc<Segments>,
     replica: Arc<tokio::sync::Mutex<Replica>>,
-    /// The size at which this node seals a segment when it leads.
+    /// The size at which this node, as leader, seals a segment.
     segment_bytes: u64,
-    /// While this node leads, the bytes that it has proposed since the last seal.
+    /// On the leader, the bytes proposed since the last segment was sealed.
     unsealed_bytes: AtomicU64,
-    /// While this node leads, the matched index of each follower and when it last changed.
+    /// On the leader, each follower's match index and the time of its last change.
     followers: Mutex<BTreeMap<NodeId, (u64, raftmq_env::time::Instant)>>,
     /// The commit index when this node began to catch up as a learner.
     backlog_end: OnceLock<u64>,
-    /// Whether this node's state is wrong, and is being rebuilt.
+    /// Whether this node's state is corrupt or has diverged, and is being rebuilt.
     is_quarantined: AtomicBool,
     /// The members whose state hash was equal to this node's in the last comparison.
     same_state_as: Mutex<Vec<NodeId>>,
     installation: Mutex<Option<install::Installation>>,
     pub(crate) runtime: raftmq_env::task::Handle,
     pub(crate) directory: Directory,
-    /// Drawn at each start.
+    /// A random id of this process, which distinguishes processes with copies of one volume.
     run_id: u64,
-    /// Another node has found this very process where the group expects it. A process with a copy of a
-    /// volume must not vote.
+    /// Whether a peer has verified that this process is the one at the member's address. A process
+    /// that runs on a copied volume must not vote.
     confirmed: AtomicBool,
-    /// Another node may be creating a group: it must not count this one as free.
+    /// Whether a join is in progress, so that a peer must not include this node in a new group.
     joining: AtomicBool,
-    /// The group has taken this node in, and its log comes.
+    /// Whether the group has admitted this node and replicates the log to it.
     admitted: AtomicBool,
-    /// One membership change at a time.
+    /// Serializes membership changes.
     changing: tokio::sync::Mutex<()>,
-    /// One node at a time that comes back with another disk.
+    /// Serializes the readmission of members that return with a new volume.
     replacing: tokio::sync::Mutex<()>,
     heard_leader: Mutex<Option<raftmq_env::time::Instant>>,
-    /// Of the logs of all other voters, asked while this one may lack its own end.
+    /// The highest last log position among the other voters, while the log tail is unverified.
     furthest_end: Mutex<Option<LogPosition>>,
-    /// Who leads, as the others say, while this node does not belong to the group.
+    /// The leader according to peers, used while this node is outside the group.
     told_leadership: Mutex<Leadership>,
-    /// Wakes the task that publishes who leads when that was told: Raft's metrics of a removed node no longer change.
+    /// Wakes the task that publishes leadership on changes that Raft's metrics do not show. The
+    /// metrics of a removed node, for example, no longer change.
     was_told: tokio::sync::Notify,
-    /// What operators should look at, by who found it.
+    /// The problems shown in the node status, by reporting component.
     trouble: Mutex<BTreeMap<String, String>>,
-    /// Why this node must not run.
+    /// The reason why the group rejected this node, which must then exit.
     refused: Arc<OnceLock<String>>,
-    /// Announces that this node is about to hand leadership over: see [`RaftHandle::hand_overs`].
+    /// Announces an imminent leadership transfer; see [`RaftHandle::hand_overs`].
     hand_overs: Mutex<Option<mpsc::Sender<oneshot::Sender<()>>>>,
-    /// The node that is about to stop, and since when: this one has let it, as the leader, or it has handed leadership over.
+    /// The node that is about to stop, and the time at which this node approved the stop as leader
+    /// or received that node's leadership transfer.
     pub(crate) stopping: Mutex<Option<(NodeId, raftmq_env::time::Instant)>>,
 }
 
 type Metrics = openraft::RaftMetrics<TypeConfig>;
 
 impl Member {
-    /// What Raft says of itself now.
     fn metrics(&self) -> Metrics {
         self.raft.metrics().borrow_watched().clone()
     }
 
-    /// The part of it that changes only with votes and members.
+    /// Returns the subset of Raft's metrics that changes only with votes and membership.
     fn server_metrics(&self) -> RaftServerMetrics<TypeConfig> {
         self.raft.server_metrics().borrow_watched().clone()
     }
 
-    /// Whether the group counts on what this node's disk holds.
+    /// Returns whether the group relies on the data on this node's volume.
     pub(crate) fn is_member(&self) -> bool {
         self.log.identity().is_member
     }
 
-    /// Whether entries of the group may be stored.
+    /// Returns whether this node may store the group's entries.
     pub(crate) fn is_admitted(&self) -> bool {
         self.is_member() || self.admitted.load(Ordering::Acquire)
     }
 
-    /// Whether this node may vote.
     pub(crate) fn may_vote(&self) -> bool {
         self.is_member() && self.is_confirmed()
     }
@@ -334,7 +341,7 @@ impl Member {
         self.confirmed.load(Ordering::Acquire)
     }
 
-    /// Whether this node may stand for election.
+    /// Returns whether this node may start an election.
     pub(crate) fn may_lead(&self) -> bool {
         self.may_vote() && !self.log.may_lack_end() && !self.is_quarantined()
     }
@@ -349,53 +356,53 @@ impl Member {
         self.was_told.notify_one();
     }
 
-    /// From now on this process takes part in elections, if it is a member.
+    /// Marks this process as confirmed, which lets a member take part in elections.
     fn confirm(&self) {
         self.confirmed.store(true, Ordering::Release);
         self.raft.runtime_config().elect(self.may_lead());
     }
 
-    /// Stops Raft and flushes everything, so that the next start applies nothing again.
+    /// Stops Raft and flushes everything, so that the next start replays no entries.
     async fn stop(&self) {
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(%error, "raft did not stop cleanly");
         }
-        // The log first, since the tables must not be ahead of it.
+        // Flush the log first, because the state store must not be ahead of it.
         if let Err(error) = self.log.flush().await {
-            tracing::warn!(%error, "could not flush the log");
+            tracing::warn!(%error, "failed to flush the log");
         } else if let Err(error) = self.shared.store.flush() {
-            tracing::warn!(%error, "could not flush the tables");
+            tracing::warn!(%error, "failed to flush the state store");
         }
     }
 
-    /// A leader has sent a sign of life.
     pub(crate) fn hear_leader(&self) {
         *self.heard_leader.lock() = Some(raftmq_env::time::Instant::now());
     }
 }
 
-/// A node of a broker group.
+/// A running node of a broker group.
 pub struct RaftGroup {
     member: Arc<Member>,
     leadership: watch::Receiver<Leadership>,
     threads: Threads,
-    /// Of the data directory.
+    /// The lock on the data directory.
     _lock: raftmq_env::fs::File,
 }
 
 impl RaftGroup {
-    /// Opens the node's data and takes part in the group as soon as peers are served: a new group is
-    /// formed once all founding members are there, an emptied node asks to be taken in again.
+    /// Opens the data directory and starts Raft. The node takes part in the group after
+    /// [`Self::serve_peers`] is called: a new group forms once all initial members are up, and a
+    /// node with an empty disk requests readmission.
     ///
-    /// Returns when the local part is up; [`Self::leadership`] tells when there is a leader.
+    /// Returns without waiting for a leader; use [`Self::leadership`] for that.
     ///
     /// # Errors
-    /// See [`StartError`]. Nothing was changed on disk when the log is corrupt.
+    /// See [`StartError`]. If the log is corrupt, nothing on disk is changed.
     pub fn start(
         config: RaftConfig,
         machine: Box<dyn Apply>,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        // Boxed, so that openraft is compiled into this crate and not again into each that awaits it.
+        // Boxing compiles openraft once in this crate, instead of in every crate that awaits this.
         Box::pin(Self::open(config, machine))
     }
 
@@ -403,7 +410,7 @@ impl RaftGroup {
         let start::Opened { lock, log, incoming, snapshots, shared, segments, segment_bytes } =
             start::open(&config).await?;
         let own = config.own_node(log.identity());
-        // Before anything reads the tables: they may hold what this version does not know.
+        // Check before loading the state, which may contain data that this version cannot read.
         let membership = shared.store.membership()?;
         feature_level::check(membership.membership(), config.node_id, &own)
             .map_err(StartError::TooOld)?;
@@ -431,7 +438,7 @@ impl RaftGroup {
         let starting = runtime.spawn(async move {
             Raft::new(node_id, openraft_config, network, log_store, state_machine).await
         });
-        // Raft reads entries at its start, and waits for a peer that has the corrupt ones.
+        // Raft reads entries at startup, and waits for a peer to supply any corrupt entry.
         let raft = EarlyEntries::new(&config, &segments, shared.applied().next_index())
             .serve_during(starting)
             .await
@@ -486,12 +493,11 @@ impl RaftGroup {
         Ok(Self { member, leadership, threads, _lock: lock })
     }
 
-    /// Serves peers on `listener`: Raft's own messages, and `extra_services`, which the nodes of the
-    /// application ask of each other. Of at most `connections_max` connections, those that carry Raft's
-    /// messages are the last to go.
+    /// Serves the Raft RPCs and the application's `extra_services` on `listener`. At the limit of
+    /// `connections_max`, connections that carry Raft messages are evicted last.
     ///
     /// # Errors
-    /// The socket cannot be used.
+    /// Fails if `listener` cannot be set up to accept connections.
     pub fn serve_peers(
         &self,
         listener: raftmq_env::net::Listener,
@@ -505,7 +511,7 @@ impl RaftGroup {
         let incoming = raftmq_env::net::incoming(listener, connections_max)?;
         self.member.runtime.spawn(async move {
             let served = tonic::transport::Server::builder()
-                // Each call that waits for messages at another node is one.
+                // Each long poll that a peer forwards occupies one stream.
                 .max_concurrent_streams(Some(STREAMS_MAX))
                 .http2_max_pending_accept_reset_streams(Some(STREAMS_MAX as usize))
                 .initial_stream_window_size(8 << 20)
@@ -517,23 +523,23 @@ impl RaftGroup {
                 .serve_with_incoming(incoming)
                 .await;
             if let Err(error) = served {
-                tracing::error!(%error, "peers are no longer served");
+                tracing::error!(%error, "peer server failed");
             }
         });
         Ok(())
     }
 
-    /// Who leads, as this node knows it.
+    /// Returns a receiver for this node's view of the current leader.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.clone()
     }
 
-    /// A clonable handle for everything but ending the node.
+    /// Returns a cloneable handle for all operations except shutdown.
     pub fn handle(&self) -> RaftHandle {
         RaftHandle { member: self.member.clone() }
     }
 
-    /// Ends the node: stops Raft and closes the tables. Leadership was handed over before.
+    /// Stops Raft and closes the state store. The caller should transfer leadership first.
     pub async fn shutdown(self) {
         let Self { member, threads, .. } = self;
         let until_full = async {
@@ -543,35 +549,35 @@ impl RaftGroup {
         };
         tokio::select! {
             biased;
-            // Raft and the log would wait for room.
-            () = until_full => tracing::warn!("the disk is full: stopping without a last flush"),
+            // On a full disk, Raft and the log would wait for free space indefinitely.
+            () = until_full => tracing::warn!("disk full; stopping without a final flush"),
             () = member.stop() => (),
         }
-        // The background tasks read the tables.
+        // Stop the background tasks first, because they read the state store.
         drop(threads);
-        // RocksDB must not be closed by a thread that lives on while the process exits.
+        // Close RocksDB here, not on a thread that may still be running during process exit.
         member.shared.store.close();
     }
 }
 
-/// What the broker does with its group. Cheap to clone.
+/// The broker's handle to its Raft group. It is cheap to clone.
 #[derive(Clone)]
 pub struct RaftHandle {
     member: Arc<Member>,
 }
 
 impl RaftHandle {
-    /// The tables.
+    /// Returns the state store.
     pub fn store(&self) -> &StateStore {
         &self.member.shared.store
     }
 
-    /// How far this replica is.
+    /// Returns the last applied position and the state hash.
     pub fn applied(&self) -> Applied {
         self.member.shared.applied()
     }
 
-    /// Memory that caches and tables use: component, bytes.
+    /// Returns the memory usage of the caches and the state store, as `(component, bytes)`.
     pub fn memory(&self) -> [(&'static str, u64); 4] {
         let Member { log, shared, segments, .. } = &*self.member;
         [
@@ -582,41 +588,43 @@ impl RaftHandle {
         ]
     }
 
-    /// The commit log, for retention.
+    /// Returns the commit log, for use by retention.
     pub fn log(&self) -> &CommitLog {
         &self.member.log
     }
 
-    /// Asks the most up-to-date follower, or `to`, to lead, and waits until this node does not lead.
-    /// Does nothing on a node that does not lead.
+    /// Transfers leadership to `to`, or to the most up-to-date follower, and waits until another
+    /// node leads (Raft thesis §3.10). Does nothing if this node is not the leader.
     ///
     /// # Errors
-    /// Nobody can take over, or the hand-over did not happen in time.
+    /// Fails if no reachable voter can take over, or if the transfer times out.
     pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<(), String> {
         leadership::transfer(&self.member, to).await
     }
 
-    /// Receives a sender each time before this node hands leadership over, whatever the reason. The hand-over waits a short
-    /// time for that sender to be dropped, so that what only this leader knows can be written to the log. For one receiver.
+    /// Subscribes to leadership transfers, replacing any previous subscriber. Before each transfer,
+    /// the receiver gets a sender. The transfer waits briefly for it to be dropped, so that the
+    /// subscriber can write leader-only state to the log.
     pub fn hand_overs(&self) -> mpsc::Receiver<oneshot::Sender<()>> {
         let (sender, receiver) = mpsc::channel(1);
         *self.member.hand_overs.lock() = Some(sender);
         receiver
     }
 
-    /// Whether the group has taken this node in. Until then it may lack anything, as after the loss of its disk.
+    /// Returns whether this node is a member of the group. Until it is, it may lack any data, for
+    /// example after a disk loss.
     pub fn is_member(&self) -> bool {
         self.member.is_member()
     }
 
-    /// Returns whether this node's state differs from that of its group, and is being rebuilt. The node must then
-    /// serve nothing from its own state.
+    /// Returns whether this node's state has diverged from the group's and is being rebuilt. The
+    /// node must not serve requests from its local state during that time.
     pub fn is_quarantined(&self) -> bool {
         self.member.is_quarantined()
     }
 
-    /// Returns the entries that this node could obtain from no member and no object at its last attempt, and whose
-    /// loss has not been accepted.
+    /// Returns the entry ranges that the last attempt could obtain from neither a peer nor the
+    /// object store, excluding expired entries and accepted losses.
     pub async fn unavailable_entries(&self) -> Vec<std::ops::Range<u64>> {
         let mut unavailable = self.member.segments.unavailable();
         if unavailable.is_empty() {
@@ -635,51 +643,51 @@ impl RaftHandle {
         .await
     }
 
-    /// The id of the group; 0 while this node belongs to none.
+    /// Returns the id of the group, or 0 if this node does not belong to one yet.
     pub fn broker_group_id(&self) -> u64 {
         self.member.log.identity().group_id
     }
 
-    /// Waits until a majority has confirmed that this node still leads and everything committed before
-    /// this call is applied here: a read that follows is not stale.
+    /// Waits until a quorum confirms this node's leadership and all previously committed entries
+    /// are applied, which makes a following read linearizable (ReadIndex, Raft thesis §6.4).
     ///
     /// # Errors
-    /// Why it could not be confirmed.
+    /// Fails if this node is not the leader, cannot reach a quorum, or Raft has stopped.
     pub async fn confirm_leadership(&self) -> Result<(), String> {
         let confirmed = self.member.raft.ensure_linearizable(ReadPolicy::ReadIndex).await;
         confirmed.map(drop).map_err(|error| match error {
-            // Its text lists every field of every member.
-            RaftError::APIError(_) => "no majority of its nodes confirms that it leads".to_owned(),
+            // The message of openraft's error lists every field of every member.
+            RaftError::APIError(_) => "no quorum confirmed this node's leadership".to_owned(),
             RaftError::Fatal(fatal) => fatal.to_string(),
         })
     }
 
-    /// Hands leadership over if this node has it and somebody can take it.
+    /// Transfers leadership if this node is the leader and there is another voter. Logs a failure.
     pub async fn hand_over(&self) {
         if self.members().iter().filter(|member| member.voter).count() > 1
             && let Err(error) = self.transfer_leader(None).await
         {
-            tracing::warn!(error, "leadership was not handed over; the others will elect");
+            tracing::warn!(error, "failed to transfer leadership; the peers will hold an election");
         }
     }
 
-    /// Resolves when Raft has stopped on its own, with the reason.
+    /// Waits until Raft stops without a shutdown request, and returns the reason.
     pub async fn failed(&self) -> RaftEnd {
-        // The full metrics change with each entry and tick; these only with votes and members.
+        // The full metrics change on every entry and tick, so watch the server metrics instead.
         let mut metrics = self.member.raft.server_metrics();
         while WatchReceiver::changed(&mut metrics).await.is_ok() {}
         if let Some(why) = self.member.refused.get() {
             return RaftEnd::Refused(why.clone());
         }
         let fatal = self.member.metrics().running_state.err().map(|fatal| fatal.to_string());
-        RaftEnd::Failed(fatal.unwrap_or_else(|| "raft has ended".to_owned()))
+        RaftEnd::Failed(fatal.unwrap_or_else(|| "raft has stopped".to_owned()))
     }
 }
 
-/// Why a node takes no part in its group any more. Its process must end.
+/// The reason why a node no longer takes part in its group. The process must exit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RaftEnd {
-    /// The group cannot have it: another process has its node id, or its version is too old.
+    /// The group rejected the node: another process uses its node id, or its version is too old.
     #[error("{0}")]
     Refused(String),
     /// Raft has stopped.
@@ -694,20 +702,22 @@ fn openraft_config(config: &RaftConfig) -> Result<openraft::Config, StartError> 
         heartbeat_interval: ms(config.heartbeat),
         election_timeout_min: ms(config.election.0),
         election_timeout_max: ms(config.election.1),
+        // Pre-vote keeps a rejoining node from disrupting the leader (Raft thesis §9.6).
         enable_pre_vote: Some(true),
-        // Entries are batches of up to 1 MiB; the reader bounds an append in bytes.
+        // Entries are batches of up to 1 MiB; the log reader limits the bytes per request.
         max_payload_entries: 256,
-        // Whoever lets Raft forget entries asks for a snapshot first (`reclaim`).
+        // The `reclaim` module requests a snapshot before it purges entries.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
-        // Not before `Member::confirm`.
+        // `Member::confirm` enables elections.
         enable_elect: false,
-        // A leader that restarts asks for votes: its state may be behind what it had acknowledged.
+        // A restarted leader must be re-elected, because its state may be behind the writes that it
+        // acknowledged.
         enable_leader_restore: Some(false),
         backoff: "50ms 100ms 200ms ...1s".to_owned(),
-        // A member that comes back with another disk keeps its node id. It is a learner then, and messages
-        // name the disk for which they are. An older copy of a disk takes a new id when it finds that its epoch is
-        // behind the recorded one (`bootstrap`).
+        // A member that returns with a new volume keeps its node id, so its log can shrink. This is
+        // safe because it rejoins as a learner and messages name their target volume. An older copy
+        // of a volume takes a new volume id once it sees that its epoch is stale (`bootstrap`).
         allow_log_reversion: Some(true),
         ..Default::default()
     }
@@ -715,7 +725,7 @@ fn openraft_config(config: &RaftConfig) -> Result<openraft::Config, StartError> 
     .map_err(|error| StartError::Raft(error.to_string()))
 }
 
-/// Tells the files of groups with different names apart.
+/// Returns the hash that distinguishes the files of differently named groups.
 pub(crate) fn group_hash(cluster: &str, group: &str) -> u64 {
     xxhash_rust::xxh3::xxh3_64(format!("{cluster}/{group}").as_bytes())
 }

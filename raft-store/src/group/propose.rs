@@ -1,4 +1,4 @@
-//! Proposing entries.
+//! Proposes entries to Raft and waits until they are applied.
 
 use std::sync::atomic::Ordering;
 
@@ -13,34 +13,34 @@ use crate::types::Body;
 use crate::types::Reply;
 use crate::types::TypeConfig;
 
-/// Why a proposal has no outcome.
+/// An error from proposing an entry.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ProposeError {
-    /// This node does not lead; nothing was appended. Try again at the leader.
+    /// This node is not the leader. Nothing was appended; retry on the leader.
     #[error("this node is not the leader")]
     NotLeader,
-    /// Leadership was lost on the way: the entry may or may not come to be committed. Try again at
-    /// the leader with something that recognizes a repetition.
+    /// Leadership was lost, and the entry may or may not commit. Retry on the leader only if the
+    /// command is deduplicated (Raft thesis §6.3).
     #[error("leadership was lost before the outcome was known")]
     Unknown,
-    /// Nothing was appended, and trying again does not help.
-    #[error("{bytes} bytes do not fit into a log entry, which holds at most {BODY_BYTES_MAX}")]
+    /// The body exceeds the entry size limit. Nothing was appended; do not retry.
+    #[error("proposal of {bytes} bytes exceeds the log entry limit of {BODY_BYTES_MAX} bytes")]
     TooLarge {
-        /// What was proposed.
+        /// The size of the proposed body.
         bytes: usize,
     },
-    /// Nothing was appended: some node could not read it.
+    /// A member could not read the entry. Nothing was appended.
     #[error(
-        "this needs feature level {needed}, and the group has level {level}: upgrade all its nodes first \
-         (`raftmq cluster status`)"
+        "this operation requires feature level {needed}, but the group has level {level}; upgrade \
+         all its nodes first (see `raftmq cluster status`)"
     )]
     NotYet {
-        /// The level that brought what was proposed.
+        /// The feature level that the proposal requires.
         needed: u32,
-        /// That of the group.
+        /// The feature level of the group.
         level: u32,
     },
-    /// The node is ending.
+    /// The node is shutting down.
     #[error("this node is stopping: {0}")]
     Stopped(String),
 }
@@ -58,32 +58,32 @@ impl super::Member {
 }
 
 impl RaftHandle {
-    /// Replicates `body` and applies it; returns what applying it answered.
+    /// Replicates and applies `body`, and returns the state machine's reply.
     ///
     /// # Errors
     /// See [`ProposeError`].
     ///
     /// # Cancel safety
-    /// A dropped future does not take the proposal back.
+    /// Dropping the future does not withdraw the proposal.
     pub async fn propose(&self, body: Bytes) -> Result<Reply, ProposeError> {
         self.submit(body).await?.await
     }
 
-    /// Hands `body` to Raft; entries enter the log in the order of these calls. The returned future
-    /// resolves when the entry was applied.
+    /// Submits `body` to Raft, and returns a future that resolves when the entry is applied.
+    /// Entries are appended in call order.
     ///
     /// # Errors
-    /// The node is ending, or `body` is too large.
+    /// Returns [`ProposeError::TooLarge`] or [`ProposeError::Stopped`].
     pub async fn submit(
         &self,
         body: Bytes,
     ) -> Result<impl Future<Output = Result<Reply, ProposeError>> + Send + use<>, ProposeError>
     {
-        // Raft cannot refuse what it has accepted: an entry that no frame can hold would end the node.
+        // Raft cannot reject an entry later, and an oversized frame would terminate the node.
         if body.len() > BODY_BYTES_MAX {
             return Err(ProposeError::TooLarge { bytes: body.len() });
         }
-        // Not told of the commit as well, which would wake a thread of the clients once more for each entry.
+        // Skip the commit notification, which would wake a client thread once more per entry.
         let (responder, applied) = ProgressResponder::<TypeConfig, _>::complete_only();
         let submitted = raftmq_env::time::Instant::now();
         let raft = &self.member.raft;
@@ -100,15 +100,15 @@ impl RaftHandle {
                 }
                 Ok(Err(ClientWriteError::LogEntryDiscarded(_))) => Err(ProposeError::Unknown),
                 Ok(Err(_)) => Err(ProposeError::NotLeader),
-                Err(_) => Err(ProposeError::Stopped("raft has ended".to_owned())),
+                Err(_) => Err(ProposeError::Stopped("raft has stopped".to_owned())),
             }
         })
     }
 
-    /// Refuses to write what came with the feature level `needed` before the group has that.
+    /// Checks that the group has reached the feature level `needed`.
     ///
     /// # Errors
-    /// [`ProposeError::NotYet`].
+    /// Returns [`ProposeError::NotYet`] if the group's level is lower.
     pub fn require_feature_level(&self, needed: u32) -> Result<(), ProposeError> {
         // Every group has level 1, so most commands do not need to read the membership.
         if needed <= 1 {

@@ -1,6 +1,5 @@
-//! Reads records, which are parts of log entries, and the tables, without blocking threads that serve clients.
-//!
-//! Not here: files and checksums (`commit_log`), what a record is.
+//! Reads records (byte ranges of log entries) and the state store without blocking the threads that
+//! serve clients.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,35 +16,35 @@ use crate::segments::Frames;
 use crate::segments::Sources;
 use crate::state::StateStore;
 
-/// The timeout of a read from the object store. The request continues, and a retry finds it done.
+/// The timeout of an object store read. The request continues, so a retry can use its result.
 const OBJECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout of a read from a peer. It is shorter than clients wait beyond their polling time, so
-/// one such record does not cost them the rest of its batch.
+/// The timeout of a read from a peer. It is shorter than the clients' grace period after a long
+/// poll, so a single slow record does not fail the whole batch.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The number of entries that one caller obtains concurrently.
+/// The maximum number of concurrent remote fetches per caller.
 const OBTAINED_TOGETHER: usize = 8;
-/// Threads that may wait for the disk at once. The runtime needs its others for different work.
+/// The maximum number of concurrent blocking reads, which leaves threads for other work.
 const READS_MAX: usize = 64;
 
 static READS: Semaphore = Semaphore::const_new(READS_MAX);
 
-/// Where a record lies in the log.
+/// The location of a record in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordPlace {
-    /// Index of the entry.
+    /// The log index of the entry.
     pub index: u64,
-    /// Offset in the body of the entry, in bytes.
+    /// The byte offset within the entry's body.
     pub offset: u32,
-    /// Length in bytes.
+    /// The length in bytes.
     pub length: u32,
 }
 
 impl RaftHandle {
-    /// Reads records, in the order of `places`. What is not in memory is read on a thread that may wait
-    /// for the disk; what this disk lacks comes from the object store or from another node.
+    /// Reads the records at `places`, in order. Uncached records are read on a blocking thread, and
+    /// records missing locally are fetched from the object store or a peer.
     ///
     /// # Errors
-    /// See [`Self::read_record`], for each.
+    /// Each record can fail as in [`Self::read_record`].
     pub async fn read_records(&self, places: Vec<RecordPlace>) -> Vec<Result<Bytes, ReadError>> {
         let bodies: Option<Vec<Bytes>> = places.iter().map(|it| self.in_memory(it.index)).collect();
         if let Some(bodies) = bodies {
@@ -54,7 +53,8 @@ impl RaftHandle {
         self.look_up_records(|_| ((), places)).await.1
     }
 
-    /// [`Self::look_up`], and then [`Self::read_records`] for the places that it returns, on the same thread.
+    /// Runs a query like [`Self::look_up`], then reads the records at the returned locations like
+    /// [`Self::read_records`], on the same blocking thread.
     pub async fn look_up_records<T: Send + 'static>(
         &self,
         look_up: impl FnOnce(&StateStore) -> (T, Vec<RecordPlace>) + Send + 'static,
@@ -72,7 +72,7 @@ impl RaftHandle {
         (found, records)
     }
 
-    /// Looks something up in the tables, on a thread that may wait for the disk.
+    /// Runs a query against the state store on a blocking thread.
     pub async fn look_up<T: Send + 'static>(
         &self,
         look_up: impl FnOnce(&StateStore) -> T + Send + 'static,
@@ -81,7 +81,7 @@ impl RaftHandle {
         on_reading_thread(move || look_up(group.store())).await
     }
 
-    /// Replaces the failed local reads among `records`. All of them share one deadline.
+    /// Retries the failed reads in `records` from remote sources, with one shared deadline.
     async fn obtain_records(
         &self,
         places: &[RecordPlace],
@@ -112,7 +112,7 @@ impl RaftHandle {
         }
     }
 
-    /// Obtains at least the first of `entries`, unless the timeout since `begun` expires.
+    /// Obtains at least the first of `entries`. The timeout counts from `begun`.
     async fn obtain(
         &self,
         entries: Range<u64>,
@@ -125,7 +125,7 @@ impl RaftHandle {
         {
             true => (OBJECT_TIMEOUT, segments.objects.slow()),
             false => {
-                (PEER_TIMEOUT, format!("log entry {index} is on other nodes, which respond slowly"))
+                (PEER_TIMEOUT, format!("timed out reading log entry {index} from peers"))
             }
         };
         let obtained = segments.obtain(entries, bytes_max, Sources::All);
@@ -136,10 +136,10 @@ impl RaftHandle {
         }
     }
 
-    /// Reads a record. It blocks the thread on the disk, the object store or a peer.
+    /// Reads a record, blocking the thread on the disk, the object store or a peer.
     ///
     /// # Errors
-    /// [`ReadError`]; a place outside its entry is [`ReadError::Absent`].
+    /// See [`ReadError`]. A location outside its entry yields [`ReadError::Absent`].
     pub fn read_record(&self, place: &RecordPlace) -> Result<Bytes, ReadError> {
         self.read_local(place).or_else(|_| {
             let frames = self.read_entries(place.index..place.index + 1, 0)?;
@@ -148,8 +148,8 @@ impl RaftHandle {
         })
     }
 
-    /// Returns consecutive entries from the start of `entries` on, about `bytes_max` of them. It blocks
-    /// the thread like [`Self::read_record`].
+    /// Returns about `bytes_max` of consecutive entries from the start of `entries`. Blocks the
+    /// thread like [`Self::read_record`].
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -164,7 +164,7 @@ impl RaftHandle {
         if local.is_ok() {
             return local;
         }
-        // This runs in a task, because a timer on this thread would panic when the runtime ends.
+        // Use a task, because a timer on this thread would panic during runtime shutdown.
         let obtain =
             async move { group.obtain(entries, bytes_max, tokio::time::Instant::now()).await };
         raftmq_env::task::block_on(self.member.runtime.spawn(obtain)).unwrap_or_else(|_| {
@@ -172,12 +172,12 @@ impl RaftHandle {
         })
     }
 
-    /// One read of a file covers many small entries. It keeps those that `places` needs.
+    /// Reads `places` locally. One file read covers many small entries; the needed ones are cached.
     fn read_all_local(&self, places: &[RecordPlace]) -> Vec<Result<Bytes, ReadError>> {
         let mut indexes = Vec::from_iter(places.iter().map(|place| place.index));
         indexes.sort_unstable();
         indexes.dedup();
-        // The file may still have older entries in place of the newest ones.
+        // Prefer memory: the file may still hold stale entries at the newest indexes.
         indexes.retain(|index| self.in_memory(*index).is_none());
         let read = |place: &RecordPlace| {
             let onwards = &indexes[indexes.partition_point(|index| *index < place.index)..];
@@ -200,7 +200,7 @@ impl RaftHandle {
         record(place, &body)
     }
 
-    /// The body of one of the newest entries, or of one that was read lately.
+    /// Returns the body of an entry from the in-memory log tail or the entry cache.
     fn in_memory(&self, index: u64) -> Option<Bytes> {
         let newest = self.member.log.read_newest(index);
         let body = newest.map(|frame| frame.slice(FRAME_HEADER_BYTES..));
@@ -211,7 +211,7 @@ impl RaftHandle {
 pub(super) async fn on_reading_thread<T: Send + 'static>(
     read: impl FnOnce() -> T + Send + 'static,
 ) -> T {
-    // An error means that the semaphore was closed, which nobody does.
+    // Acquiring cannot fail, because the semaphore is never closed.
     let permit = READS.acquire().await;
     let reading = raftmq_env::task::spawn_blocking(move || {
         let _permit = permit;
@@ -221,7 +221,7 @@ pub(super) async fn on_reading_thread<T: Send + 'static>(
         Ok(found) => found,
         Err(error) => match error.try_into_panic() {
             Ok(panic) => std::panic::resume_unwind(panic),
-            // The runtime is ending, and this task with it.
+            // The runtime is shutting down and will drop this task.
             Err(_) => std::future::pending().await,
         },
     }
@@ -234,7 +234,7 @@ pub(super) fn record(place: &RecordPlace, body: &Bytes) -> Result<Bytes, ReadErr
         return Err(ReadError::Absent { index: place.index });
     }
     let record = body.slice(start..end);
-    // A slice keeps the whole entry in memory, for as long as a client takes to read an answer.
+    // A slice would keep the whole entry in memory until the client has read the response.
     let is_small = record.len() < body.len() / 2;
     Ok(if is_small { Bytes::copy_from_slice(&record) } else { record })
 }

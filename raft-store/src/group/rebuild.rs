@@ -1,9 +1,9 @@
-//! Compares this node's state with that of its peers, and replaces it if it is wrong.
+//! Detects a diverged or corrupt state store, and rebuilds it from a peer's snapshot.
 //!
-//! Every node requests the applied index and state hash of the others at short intervals, and compares
-//! them with its own hash at that index. A node whose hash differs from that of a quorum, or whose
-//! tables are corrupt, is quarantined: it does not lead and serves no reads. It then fetches a peer's
-//! snapshot and replays its own log from there. Its log is intact, so it remains a voter.
+//! Each node polls its peers' applied index and state hash, and compares them with its local hash
+//! at that index. A node that differs from a quorum, or whose store is corrupt, is quarantined: it
+//! neither leads nor serves reads. It fetches a peer's snapshot and replays its local log from
+//! there. The log is intact, so the node remains a voter.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -33,17 +33,18 @@ use crate::types::NodeId;
 
 /// The interval between two comparisons, and between two attempts to rebuild.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// How long a node waits to apply as much as a peer has.
+/// The maximum wait for this node to reach a peer's applied index.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
-/// The source of this trouble in the status of the node.
+/// The key of this module's problem in the node status.
 const SOURCE: &str = "state";
 
-/// Runs for as long as the node. `damage` reports corrupt tables that a follower has found.
+/// Verifies the state until shutdown. `damage` reports local corruption that was found after a
+/// follower rejected a snapshot.
 pub(super) async fn verify_forever(member: Arc<Member>, mut damage: watch::Receiver<String>) {
     loop {
         let verdict = match damage.has_changed() {
             Ok(true) if member.log.can_rejoin() => {
-                let why = format!("its tables are damaged ({})", *damage.borrow_and_update());
+                let why = format!("its state store is corrupt ({})", *damage.borrow_and_update());
                 Some((why, Vec::from_iter(member.segments.peers.all().into_iter().map(|it| it.1))))
             }
             _ => compare(&member).await,
@@ -55,8 +56,8 @@ pub(super) async fn verify_forever(member: Arc<Member>, mut damage: watch::Recei
     }
 }
 
-/// Compares state hashes once. If a quorum has another state, returns why this node is wrong, and the
-/// addresses of nodes that are right.
+/// Compares state hashes once. If a quorum agrees on a different state, returns a description and
+/// the addresses of nodes that have that state.
 async fn compare(member: &Member) -> Option<(String, Vec<String>)> {
     let membership = member.server_metrics().membership_config;
     let (own_id, group_id) = (member.config.node_id, member.log.identity().group_id);
@@ -69,7 +70,7 @@ async fn compare(member: &Member) -> Option<(String, Vec<String>)> {
         let is_member = status.group_id == group_id && status.volume_id == node.volume_id;
         let wait = member.raft.wait(Some(CATCH_UP_TIMEOUT));
         is_member.then_some(())?;
-        // If it times out, a later round compares.
+        // After a timeout, a later round makes the comparison.
         let _ = wait.applied_index_at_least(Some(status.applied_index), "comparing states").await;
         let is_same = member.shared.state_hash_at(status.applied_index)? == status.state_hash;
         Some((status.node_id, (is_same, status)))
@@ -81,7 +82,8 @@ async fn compare(member: &Member) -> Option<(String, Vec<String>)> {
         compared.iter().filter(|(_, it)| it.0).map(|(id, _)| *id).collect();
 
     let voters = Vec::from_iter(membership.voter_ids());
-    // A peer's `same_state_as` is from its last round, so only nodes that differ from this one now count.
+    // A peer's list of matching nodes is from its previous round, so count only the nodes that
+    // differ from this node now.
     let is_quorum = |status: &&wire::NodeStatusResponse| {
         let agrees = |id: &&NodeId| **id == status.node_id || status.same_state_as.contains(id);
         let differs = |id: &&NodeId| compared.get(id).is_some_and(|(is_same, _)| !is_same);
@@ -89,7 +91,7 @@ async fn compare(member: &Member) -> Option<(String, Vec<String>)> {
     };
     let differing = Vec::from_iter(compared.values().filter(|it| !it.0).map(|(_, status)| status));
     let trouble = differing.first().map(|it| {
-        format!("its state differs from that of node {} at entry {}", it.node_id, it.applied_index)
+        format!("its state differs from node {} at entry {}", it.node_id, it.applied_index)
     });
     let sources =
         Vec::from_iter(differing.into_iter().filter(is_quorum).map(|it| it.peer_address.clone()));
@@ -98,38 +100,38 @@ async fn compare(member: &Member) -> Option<(String, Vec<String>)> {
     Some((trouble?, sources)).filter(|(_, sources)| !sources.is_empty())
 }
 
-/// Takes this node out of service until it has the state of one of `sources`.
+/// Takes this node out of service until it has rebuilt its state from a peer.
 async fn quarantine(member: &Arc<Member>, why: &str, sources: &[String]) {
-    tracing::error!(why, "this node stops serving and rebuilds its state");
+    tracing::error!(why, "this node is quarantined and is rebuilding its state");
     metrics::counter!("raftmq_state_rebuilds_total").increment(1);
     member.note_trouble(SOURCE, format!("this node is rebuilding its state, because {why}"));
     member.set_quarantined(true);
     for attempt in 0.. {
-        // This does nothing unless the node leads.
+        // This is a no-op unless the node is the leader.
         if let Err(error) = leadership::transfer(member, None).await {
-            tracing::warn!(error, "a quarantined node could not hand leadership over");
+            tracing::warn!(error, "failed to transfer leadership from a quarantined node");
         }
-        // The group may have changed since the verdict, so its current members are tried too.
+        // The membership may have changed since the comparison, so try the current members too.
         let members = member.segments.peers.all().into_iter().map(|(_, address)| address);
         let sources = Vec::from_iter(sources.iter().cloned().chain(members));
         let Some(source) = sources.get(attempt % sources.len().max(1)).cloned() else { break };
-        // It writes files.
+        // The rebuild blocks on file writes.
         let rebuilt = task::spawn_reading(rebuild(member.clone(), source.clone())).await;
         match rebuilt.map_err(io::Error::other).and_then(|result| result) {
             Ok(()) => break,
-            Err(error) => tracing::error!(source, %error, "could not rebuild the state yet"),
+            Err(error) => tracing::error!(source, %error, "failed to rebuild the state; retrying"),
         }
         tokio::time::sleep(INTERVAL).await;
     }
-    tracing::warn!("this node has rebuilt its state, and serves again");
+    tracing::warn!("this node has rebuilt its state and is serving again");
     member.note_trouble(SOURCE, String::new());
     member.set_quarantined(false);
 }
 
-/// Replaces the state with a snapshot of the node at `source`, and applies the later entries again.
+/// Replaces the state with a snapshot from the peer at `source`, and replays the later entries.
 async fn rebuild(member: Arc<Member>, source: String) -> io::Result<()> {
     let Member { segments, snapshots, shared, log, .. } = &*member;
-    // A start never installs what lies here, and the leader's offers do not interfere.
+    // Use a separate directory, which startup never installs and the leader's offers do not touch.
     let incoming = Incoming::new(member.config.directory.join(super::start::REBUILD));
     let (offer, _guard) = request_snapshot(&segments.peers, &source, 0).await?;
     install::fetch_tables(&segments.peers, &incoming, snapshots, &offer).await?;
@@ -153,7 +155,7 @@ async fn rebuild(member: Arc<Member>, source: String) -> io::Result<()> {
         replica.machine.applied();
         io::Result::Ok(())
     };
-    // The state is behind what Raft has applied now. Only a start can continue from there.
+    // After a failure, the state is behind Raft's applied index, and only a restart can recover.
     replayed.await.inspect_err(|error| (member.config.on_fatal)(error))?;
     drop(replica);
     snapshots.build_again(log, &shared.store).await?;
@@ -161,7 +163,7 @@ async fn rebuild(member: Arc<Member>, source: String) -> io::Result<()> {
     incoming.remove()
 }
 
-/// Requests a snapshot that covers the entry at `min_index`. The node keeps it while the stream is open.
+/// Requests a snapshot that covers `min_index`. The peer keeps it while the stream is open.
 pub(super) async fn request_snapshot(
     peers: &Peers,
     address: &str,
@@ -175,16 +177,16 @@ pub(super) async fn request_snapshot(
 }
 
 impl Member {
-    /// Responds to [`request_snapshot`].
+    /// Handles the request sent by [`request_snapshot`].
     pub(crate) async fn offer_snapshot(
         self: &Arc<Self>,
         min_index: u64,
     ) -> Result<ChunkStream<wire::SnapshotOffer>, Status> {
         let applied = self.shared.applied().index();
         if self.is_quarantined() {
-            return Err(Status::unavailable("this node is rebuilding its own state"));
+            return Err(Status::unavailable("this node is rebuilding its state"));
         } else if applied < min_index {
-            let text = format!("this node has applied entry {applied}, and {min_index} is needed");
+            let text = format!("this node has applied entry {applied}, but {min_index} is needed");
             return Err(Status::unavailable(text));
         }
         let snapshot = RaftHandle { member: self.clone() }.fresh_snapshot().await;

@@ -1,5 +1,5 @@
-//! Deletes the files that the manifest no longer places on this disk, and builds the snapshots that
-//! must cover them first.
+//! Log compaction (Raft thesis §5): deletes the segment files that the manifest no longer lists as
+//! local, after building a snapshot that covers them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,30 +19,30 @@ use crate::manifest::State;
 use crate::types;
 use crate::types::TypeConfig;
 
-/// The longest wait for a snapshot within one round of retention.
+/// The maximum wait for a snapshot in one retention round.
 const SNAPSHOT_WAIT: Duration = Duration::from_secs(10);
-/// The leader keeps the entries that a follower needs, as long as the follower has advanced within
-/// this time. Otherwise a follower that installs a snapshot under load would need the next one at once.
+/// The leader keeps the entries needed by any follower that advanced within this time. Otherwise a
+/// follower that installs a snapshot under load would immediately need another.
 const ADVANCED_WITHIN: Duration = Duration::from_secs(10);
-/// The room that a follower keeps for entries in transit and for a flush of the state store. On a
-/// small disk it is a quarter of the disk.
+/// The free space that a follower keeps for in-flight entries and a state store flush, capped at a
+/// quarter of the disk.
 const FREE_BYTES_MIN: u64 = 64 << 20;
 
 impl RaftHandle {
     /// Builds a snapshot now and returns its last index.
     ///
     /// # Errors
-    /// Raft stopped, or it did not finish within a minute.
+    /// Fails if Raft has stopped or the snapshot is not complete within a minute.
     pub async fn snapshot(&self) -> Result<u64, String> {
         let applied = self.applied().index();
         self.snapshot_of(applied, Duration::from_secs(60)).await?;
         let snapshot = self.member.metrics().snapshot;
         snapshot.filter(|id| id.index >= applied).map(|id| id.index).ok_or_else(|| {
-            "the snapshot is not ready after a minute; it goes on being built".to_owned()
+            "the snapshot is not ready after a minute; the build continues".to_owned()
         })
     }
 
-    /// Builds a snapshot of everything that is applied, and returns it with a guard.
+    /// Builds a snapshot of all applied entries, and returns it with a guard against deletion.
     pub(super) async fn fresh_snapshot(&self) -> Result<crate::snapshot::SnapshotFiles, String> {
         self.snapshot().await?;
         let snapshots = self.member.snapshots.clone();
@@ -53,26 +53,25 @@ impl RaftHandle {
             .ok_or_else(|| "the group has no entries yet".to_owned())
     }
 
-    /// Waits for a snapshot that covers the entry at `index`, for at most `wait`. Begins one if none is being
-    /// built.
+    /// Waits up to `wait` for a snapshot that covers `index`, starting a build if necessary.
     pub(super) async fn snapshot_of(&self, index: u64, wait: Duration) -> Result<(), String> {
         let covers = |metrics: &Metrics| metrics.snapshot.is_some_and(|id| id.index >= index);
         if !covers(&self.member.metrics()) {
             tokio::time::sleep(self.member.snapshots.pause()).await;
         }
-        // Another one may have been built meanwhile.
+        // Another snapshot may have been built during the pause.
         if !covers(&self.member.metrics()) {
             let raft = &self.member.raft;
             raft.trigger().snapshot().await.map_err(|error| error.to_string())?;
-            // The caller looks at what there is.
+            // The caller checks the result, so a timeout is not an error.
             let _ = raft.wait(Some(wait)).metrics(covers, "snapshot built").await;
         }
         Ok(())
     }
 
-    /// Lets Raft forget the entries before `index`, as far as a snapshot covers them and no reader needs
-    /// them. It waits at most [`SNAPSHOT_WAIT`] for that snapshot. A node that `is_short` of room waits only for
-    /// readers that are active.
+    /// Purges the entries before `index` that a snapshot covers and no reader needs, waiting up to
+    /// [`SNAPSHOT_WAIT`] for the snapshot. With `is_short`, only active snapshot readers can hold
+    /// back the purge.
     async fn purge_before(&self, index: u64, is_short: bool) -> Result<(), String> {
         let Member { log, snapshots, raft, .. } = &*self.member;
         let needed_from = || {
@@ -83,12 +82,13 @@ impl RaftHandle {
             return Ok(());
         }
         self.snapshot_of(needed_from().saturating_sub(1), SNAPSHOT_WAIT).await?;
-        // A guard that is taken after this is on the newest snapshot, and so covered by this bound.
+        // A guard taken after this point is on the newest snapshot, so this bound covers it.
         let covered = self.member.metrics().snapshot.map_or(0, |id| id.index + 1);
         let end = covered.min(needed_from());
         if end > log.raft_first() {
             raft.trigger().purge_log(end - 1).await.map_err(|error| error.to_string())?;
-            // Raft purges when no replication reads there. Otherwise the files go in a later round.
+            // Raft defers the purge while replication reads the range; a later round then deletes
+            // the files.
             let purged = async {
                 while log.raft_first() < end {
                     tokio::time::sleep(Duration::from_millis(10)).await;
@@ -99,11 +99,12 @@ impl RaftHandle {
         Ok(())
     }
 
-    /// Deletes the files of segments that are expired, lost, or remote and visible from this node. Call
-    /// it again for those that a reader still needs.
+    /// Deletes the files of segments that are expired, lost, or remote and readable from this node.
+    /// Files that a reader still needs are left for a later call. Set `is_short` if disk space is
+    /// low, to stop waiting for followers and stalled readers.
     ///
     /// # Errors
-    /// Raft stopped, or the log is failing.
+    /// Fails if Raft has stopped or the log has failed.
     pub async fn reclaim(&self, is_short: bool) -> Result<(), String> {
         self.purge_past_gaps().await?;
         let first_file = self.member.log.message_first();
@@ -123,7 +124,7 @@ impl RaftHandle {
             })
             .await;
         for segment in remote.iter().filter(|it| self.member.log.has_file(it.first_index)) {
-            // If `tier_to` is a directory that is not mounted here, the files are this node's only copy.
+            // If the `tier_to` directory is not mounted, the local file is this node's only copy.
             if self.check_uploaded(segment).await.is_err() {
                 end = segment.first_index;
                 break;
@@ -132,7 +133,8 @@ impl RaftHandle {
         self.delete_files_before(end, is_short).await
     }
 
-    /// Raft cannot send an entry that no responding source has. Once it is purged, a follower that needs it gets a snapshot.
+    /// Purges past unavailable entries, which Raft cannot replicate, so that a follower that needs
+    /// them receives a snapshot instead.
     async fn purge_past_gaps(&self) -> Result<(), String> {
         let raft_first = self.member.log.raft_first();
         if self.unavailable_entries().await.len() < self.member.segments.unavailable().len() {
@@ -170,7 +172,7 @@ impl RaftHandle {
 }
 
 impl Member {
-    /// Records which followers have advanced. The leader calls it at short intervals.
+    /// Records which followers have advanced. The leader calls this periodically.
     pub(super) fn track_followers(&self, metrics: &Metrics) {
         let mut followers = self.followers.lock();
         followers.retain(|node_id, _| matched(metrics, *node_id).is_some());
@@ -195,11 +197,12 @@ impl Member {
             .unwrap_or(u64::MAX)
     }
 
-    /// Prepares a follower for `request` if that carries a backlog of committed entries. No more
+    /// Applies backpressure if `request` carries a backlog of committed entries. No further
     /// requests are read until this returns.
     ///
-    /// A learner takes the backlog at the transfer rate limit. A follower with a nearly full disk deletes
-    /// what the leader has expired: it would otherwise learn of that only at the end of the backlog.
+    /// A learner receives the backlog at the transfer rate limit. A follower with a nearly full
+    /// disk deletes the entries that the leader has expired, because it would otherwise learn of
+    /// the expiry only at the end of the backlog.
     pub(crate) async fn admit_backlog(
         self: &Arc<Self>,
         request: &AppendEntriesRequest<TypeConfig>,
@@ -225,14 +228,14 @@ impl Member {
             && let Some(leader) = self.directory.get(types::vote_to_wire(&request.vote).node_id)
             && let Err(error) = Box::pin(self.delete_like(&leader.peer_address)).await
         {
-            tracing::warn!(error, "could not make room for the entries that this node lacks");
+            tracing::warn!(error, "failed to free disk space for the replication backlog");
         }
     }
 
     /// Deletes the applied entries that the leader at `address` has expired.
     async fn delete_like(self: &Arc<Self>, address: &str) -> Result<(), String> {
         let leader = ask_status(address).await?;
-        // Another node may have its address by now.
+        // Another node may have taken over the address.
         if leader.role != "leader" || leader.group_id != self.log.identity().group_id {
             return Ok(());
         }
@@ -241,7 +244,7 @@ impl Member {
     }
 }
 
-/// Returns whether a disk with these free and total bytes is too full for more than what is `in_transit`.
+/// Returns whether the free space, minus the bytes `in_transit`, is below the follower's reserve.
 fn is_short((free_bytes, disk_bytes): (u64, u64), in_transit: u64) -> bool {
     free_bytes < FREE_BYTES_MIN.min(disk_bytes / 4) + in_transit
 }

@@ -1,6 +1,7 @@
-//! What a node does on a full disk: it uses the room that it has kept for this, and then waits until there is more.
+//! The ballast file, which reserves disk space for recovery from a full disk.
 //!
-//! Without any room it could not even delete old messages. So it keeps a file, which it deletes when it finds nothing free.
+//! Even deleting old messages requires free space. A node whose disk is full deletes the ballast
+//! file, and then waits until more space is available.
 
 use std::io;
 use std::path::Path;
@@ -15,16 +16,16 @@ use raftmq_env::task;
 
 const FILE: &str = "spare";
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// Whose trouble this is, in the status of the node.
+/// The key of this module's problem in the node status.
 const SOURCE: &str = "disk";
-/// What a start and the first round of retention write: mostly tables that were not flushed.
+/// The ballast size. It covers startup and one retention round, mostly state store flushes.
 const BYTES: u64 = 32 << 20;
-/// Small disks have small tables, and room for a part of this.
+/// Caps the ballast at this fraction of a small disk, whose state store is also small.
 const DISK_PART: u64 = 16;
-/// The file is made when this many times its size is free.
+/// The ballast is created only if this multiple of its size is free.
 const MADE_WITH: u64 = 4;
 
-/// Uses the room as soon as this node waits for some, and tells operators.
+/// Releases the ballast when a write blocks on a full disk, and reports that in the node status.
 pub(super) async fn watch(member: Arc<Member>) {
     loop {
         tokio::time::sleep(LOOK_INTERVAL).await;
@@ -34,7 +35,7 @@ pub(super) async fn watch(member: Arc<Member>) {
             let release = move || release(&directory, fs::space(&directory)?);
             let released = task::spawn_blocking(release).await;
             if let Err(error) = released.map_err(io::Error::other).and_then(|result| result) {
-                tracing::warn!(%error, "could not use the room that was kept for a full disk");
+                tracing::warn!(%error, "failed to delete the ballast file");
             }
         }
         member.note_trouble(SOURCE, full.unwrap_or_default());
@@ -42,14 +43,14 @@ pub(super) async fn watch(member: Arc<Member>) {
 }
 
 impl Member {
-    /// What to do about a disk without the room that this node waits for.
+    /// Returns a message for operators if a write is blocked on a full disk.
     pub(super) fn full_disk(&self) -> Option<String> {
         let tables_wait = self.shared.store.waits_for_room.load(Ordering::Relaxed);
         (tables_wait || self.log.waits_for_room()).then(|| {
             let directory = self.config.directory.display();
             format!(
-                "the disk of {directory} is full: this node stores nothing until it has room, and then goes on by itself. \
-                 Delete what other programs have there, or enlarge the disk"
+                "the disk of {directory} is full: this node stores nothing until space is freed, \
+                 then resumes automatically; delete other programs' files or enlarge the disk"
             )
         })
     }
@@ -59,28 +60,28 @@ fn size_on(disk_bytes: u64) -> u64 {
     BYTES.min(disk_bytes / DISK_PART)
 }
 
-/// Whether a disk with these bytes free, and in all, takes `bytes` from another node and still has room for votes, new
-/// entries and a start.
+/// Returns whether the disk can take `bytes` from a peer and still keep enough free space for
+/// votes, new entries and a restart.
 pub(crate) fn has_room_for(bytes: u64, (free_bytes, disk_bytes): (u64, u64)) -> bool {
     free_bytes >= size_on(disk_bytes) + bytes
 }
 
-/// Deletes the file if the disk is full, which has these bytes free, and in all.
+/// Deletes the ballast file if the disk is full.
 pub(super) fn release(directory: &Path, (free_bytes, disk_bytes): (u64, u64)) -> io::Result<()> {
     let path = directory.join(FILE);
     if free_bytes >= size_on(disk_bytes) || !fs::exists(&path)? {
         return Ok(());
     }
-    tracing::warn!("the disk is full: using the room that was kept for this");
+    tracing::warn!(path = %path.display(), free_bytes, "disk full; deleting the ballast file");
     files::remove_file_if_there(&path)?;
     fs::File::open(directory)?.sync_all()
 }
 
-/// Makes the file if it is not there, or only a part of it, and the disk has room.
+/// Creates the ballast file if it is missing or incomplete and enough space is free.
 pub(super) fn keep(directory: &Path) {
     if let Err(error) = make(directory) {
-        // Some file systems cannot reserve room.
-        tracing::debug!(%error, "no room is kept for a start on a full disk");
+        // Some file systems do not support preallocation.
+        tracing::debug!(%error, "failed to create the ballast file");
     }
 }
 
@@ -112,7 +113,7 @@ mod tests {
     fn a_start_on_a_full_disk_gets_the_room_that_was_kept() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join(FILE);
-        // Of a process that was killed while it made the file.
+        // Simulate a process that was killed while creating the file.
         fs::write(&file, []).unwrap();
         keep(directory.path());
         assert_eq!(fs::metadata(&file).unwrap().len(), BYTES);

@@ -1,7 +1,8 @@
-//! Opens the data of a node and makes its parts agree.
+//! Opens a node's data directory and reconciles the log, the snapshots and the state store.
 //!
-//! Only the log is the truth. Tables are derived: when they are missing, damaged, at the wrong position or of another
-//! group, they are replaced by the last snapshot or by a peer's, and the log is applied from there.
+//! The log is the source of truth. A state store that is missing, corrupt, at the wrong position or
+//! from another group is replaced by the last local snapshot or a peer's snapshot, and the log is
+//! replayed from there.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -42,23 +43,23 @@ use crate::state_machine::Shared;
 use crate::types;
 use raftmq_env::fs;
 
-/// Between two looks at a full disk.
+/// The interval between attempts to start on a full disk.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause while no peer has what this node needs to start.
+/// The delay between attempts while no peer has the data that this node needs to start.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Without this much, RocksDB cannot open its tables.
+/// The free space that RocksDB needs to open.
 const FREE_BYTES_MIN: u64 = 1 << 20;
-/// Only closed segments can be deleted, so a small disk needs small ones.
+/// Caps the segment size on small disks, because only closed segments can be deleted.
 const SEGMENTS_PER_DISK: u64 = 64;
 
-/// What a node makes from its log, or copies from another node.
+/// The directories that can be rebuilt from the log or copied from a peer.
 const DERIVED_DATA: [&str; 3] = ["state", "snapshots", "repair"];
 /// The directory of the snapshot that a running node fetches to rebuild its state.
 pub(super) const REBUILD: &str = "rebuild";
-/// File that tells the next start to delete the derived data.
+/// The marker file that makes the next start delete the derived data.
 const START_OVER: &str = "start-over";
 
-/// What lies in the data directory.
+/// The opened contents of the data directory.
 pub(super) struct Opened {
     pub(super) lock: fs::File,
     pub(super) log: CommitLog,
@@ -66,11 +67,11 @@ pub(super) struct Opened {
     pub(super) snapshots: SnapshotDirectory,
     pub(super) shared: Arc<Shared>,
     pub(super) segments: Arc<Segments>,
-    /// The size at which this node seals a segment when it leads.
+    /// The size at which this node, as leader, seals a segment.
     pub(super) segment_bytes: u64,
 }
 
-/// Opens it as soon as the disk has room.
+/// Opens the data directory, retrying while the disk is full.
 pub(super) async fn open(config: &RaftConfig) -> Result<Opened, StartError> {
     let mut is_told = false;
     loop {
@@ -78,7 +79,7 @@ pub(super) async fn open(config: &RaftConfig) -> Result<Opened, StartError> {
             Err(error) if error.is_full_disk() => {
                 if !std::mem::replace(&mut is_told, true) {
                     let directory = config.directory.display();
-                    tracing::error!(%error, %directory, "the disk is full: the start waits for room");
+                    tracing::error!(%error, %directory, "disk full; startup waits for free space");
                 }
                 tokio::time::sleep(LOOK_INTERVAL).await;
             }
@@ -126,13 +127,13 @@ async fn open_now(config: &RaftConfig) -> Result<Opened, StartError> {
     ]
     .concat();
     if !log.can_rejoin() {
-        // The log may be the foreign part, and nobody else has these tables.
+        // The log may be the misplaced part, and no peer has a copy of the state, so keep both.
         let check = |tables: &PathBuf| group_file::check(tables, log.identity().group_id);
         all_tables.iter().try_for_each(check).map_err(|why| StartError::Mixed(why.to_string()))?;
     } else if log.identity().group_id == 0
         && all_tables.iter().any(|tables| group_file::read(tables) != 0)
     {
-        // The log is gone, so only another node can tell whether the tables are those of this group.
+        // The log is gone, so get the group id from a peer to validate the state store.
         Box::pin(bootstrap::learn_group(config, &log)).await;
     }
     snapshots.remove_foreign(log.identity().group_id)?;
@@ -142,14 +143,14 @@ async fn open_now(config: &RaftConfig) -> Result<Opened, StartError> {
     let opening =
         Opening { config, log: &log, snapshots: &snapshots, incoming: &incoming, objects, tables };
     let (shared, segments) = Box::pin(opening.state()).await?;
-    // Raft reads the terms of its entries when it starts, and needs none that are applied.
+    // Raft reads the terms of all unpurged entries at startup, but needs no applied entry.
     if let Some(applied) = shared.applied().position
         && !LogStore::new(log.clone(), None).has_terms().await
     {
-        tracing::warn!(?applied, "the log lacks applied entries: Raft continues after them");
+        tracing::warn!(?applied, "the log lacks applied entries; purging up to the applied index");
         log.purge(applied).await?;
     }
-    // Raft ends if its snapshot is older than its log. Without one, it builds another.
+    // Raft fails if its snapshot is older than the log's start, but replaces a missing snapshot.
     snapshots.remove_before(log.purged())?;
     found_group(config, &log, &shared).await?;
     spare::keep(&config.directory);
@@ -157,15 +158,15 @@ async fn open_now(config: &RaftConfig) -> Result<Opened, StartError> {
     Ok(Opened { lock, log, incoming, snapshots, shared, segments, segment_bytes })
 }
 
-/// Makes this node the only member of a recovered group, whose snapshot names none. It is the counterpart of
-/// the first entry of a group that starts empty.
+/// Makes this node the only member of a recovered group, whose snapshot has no members. The
+/// appended entry corresponds to the first entry of a newly created group.
 async fn found_group(config: &RaftConfig, log: &CommitLog, shared: &Shared) -> io::Result<()> {
     let has_members = shared.store.membership()?.nodes().next().is_some();
     let is_new =
         |last: &LogPosition| !has_members && !log.can_rejoin() && log.purged() == Some(*last);
     let Some(last) = log.last().filter(is_new) else { return Ok(()) };
     let node_id = config.node_id;
-    // The next term is later than that of every entry.
+    // The vote ensures that the next term is higher than the term of every entry.
     log.store_vote(VoteRecord { term: last.term, node_id, committed: false }).await?;
     let nodes = BTreeMap::from([(node_id, config.own_node(log.identity()))]);
     let membership = types::Membership::new(vec![BTreeSet::from([node_id])], nodes);
@@ -175,32 +176,32 @@ async fn found_group(config: &RaftConfig, log: &CommitLog, shared: &Shared) -> i
     let group_id = format!("{:016x}", log.identity().group_id);
     let origin =
         fs::read_to_string(config.directory.join(format!("group-{group_id}"))).unwrap_or_default();
-    tracing::warn!(target: "audit", group_id, ?origin, ?last, "this node begins a new group with the data of another one");
+    tracing::warn!(target: "audit", group_id, ?origin, ?last, "creating group from recovered data");
     log.flush().await
 }
 
-/// Locks the data directory until the result is dropped. `None`: another process uses it.
+/// Locks the data directory until the file is dropped. Returns `None` if it is already locked.
 pub(crate) fn lock(directory: &Path) -> io::Result<Option<fs::File>> {
     let path = directory.join("lock");
     let lock = fs::File::create(&path).map_err(|error| files::with_path(&path, error))?;
     Ok(lock.try_lock().is_ok().then_some(lock))
 }
 
-/// Deletes a file, or a link to nowhere, in the place of a directory of data that can be made again.
+/// Deletes files and dangling symlinks at the paths of directories that can be recreated.
 fn clear_places(directory: &Path) {
     for name in ["snapshots", "repair", "incoming"] {
         let path = directory.join(name);
         let is_directory = fs::metadata(&path).is_ok_and(|found| found.is_dir());
         if !is_directory && fs::remove_file(&path).is_ok() {
-            tracing::warn!(path = %path.display(), "deleted what was in the place of a directory");
+            tracing::warn!(path = %path.display(), "deleted a file where a directory belongs");
         }
     }
 }
 
-/// Whether the log in the data `directory` is a separate mount: files cannot be moved there.
+/// Returns whether the log is on a separate mount, so that files cannot be renamed into it.
 fn is_log_apart(directory: &Path) -> io::Result<bool> {
     let (probe, moved) = (directory.join("probe"), directory.join("log").join("probe"));
-    // The first file of a start that is new: the directory may be read-only.
+    // This is the first new file of a start, so a read-only directory fails here.
     fs::File::create(&probe).map_err(|error| files::with_path(&probe, error))?;
     match fs::rename(&probe, &moved) {
         Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
@@ -211,8 +212,9 @@ fn is_log_apart(directory: &Path) -> io::Result<bool> {
     }
 }
 
-/// Lets the next start begin without tables: these hold what the group has lost. The log stays, since other nodes may
-/// need it. Raft, or the snapshot of a peer, cuts off what the group has gone on without.
+/// Makes the next start discard the state store, which reflects entries that the group has lost.
+/// The log is kept because peers may need it; Raft or a peer's snapshot truncates its divergent
+/// suffix.
 pub(super) fn start_over(directory: &Path) -> io::Result<()> {
     let marker = directory.join(START_OVER);
     fs::File::create(&marker).map_err(|error| files::with_path(&marker, error))?.sync_all()?;
@@ -221,28 +223,28 @@ pub(super) fn start_over(directory: &Path) -> io::Result<()> {
 
 fn finish_start_over(directory: &Path, incoming: &Incoming) -> io::Result<()> {
     let marker = directory.join(START_OVER);
-    // Only `start_over` makes the file. A directory with this name is somebody else's.
+    // `start_over` creates a regular file. A directory with this name is not a marker.
     if !fs::metadata(&marker).is_ok_and(|found| found.is_file()) {
         return Ok(());
     }
-    tracing::warn!("deleting the tables of this node, which hold what its group has lost");
+    tracing::warn!("deleting the state store, which reflects entries that the group has lost");
     for name in DERIVED_DATA {
         files::remove_if_there(&directory.join(name))?;
     }
     incoming.remove()?;
     fs::remove_file(&marker)?;
-    // Otherwise it may be back after a power cut, when there are new tables.
+    // Otherwise the marker could reappear after a power loss and discard the new state store.
     fs::File::open(directory)?.sync_all()
 }
 
-/// Resumes the installation of a snapshot that had arrived completely when the node went down.
+/// Resumes the installation of a snapshot that was fully received before the node stopped.
 async fn finish_install(
     log: &CommitLog,
     incoming: &Incoming,
     snapshots: &SnapshotDirectory,
 ) -> io::Result<()> {
     if let Some(arrived) = incoming.arrived()? {
-        tracing::info!(last = ?arrived.files.last(), "installing a snapshot that has arrived");
+        tracing::info!(last = ?arrived.files.last(), "installing a received snapshot");
         snapshots.store_as_current(&arrived.files)?;
         if let Some(last) = arrived.files.last().filter(|last| log.purged() < Some(*last)) {
             log.reset_after(last, arrived.keep_before).await?;
@@ -252,19 +254,19 @@ async fn finish_install(
     incoming.reopen()
 }
 
-/// A node that is looking for a state from which it can apply its log without skipping an entry.
+/// The search for a state store from which the log can be applied without skipping an entry.
 struct Opening<'a> {
     config: &'a RaftConfig,
     log: &'a CommitLog,
     snapshots: &'a SnapshotDirectory,
     incoming: &'a Incoming,
     objects: Arc<ObjectStore>,
-    /// The directory of the tables.
     tables: PathBuf,
 }
 
 impl Opening<'_> {
-    /// Returns such a state. If this node has none, it waits for a peer's and deletes nothing meanwhile.
+    /// Returns a usable state. If there is none locally, waits for a peer's snapshot and deletes
+    /// nothing until it arrives.
     async fn state(&self) -> Result<(Arc<Shared>, Arc<Segments>), StartError> {
         let Self { config, log, objects, .. } = self;
         // A peer's recent snapshot is preferred to replaying a long log from the object store.
@@ -285,7 +287,7 @@ impl Opening<'_> {
                         tracing::error!(
                             index,
                             why,
-                            "this node cannot apply an entry, and needs a later snapshot"
+                            "cannot apply a log entry; a later snapshot is required"
                         );
                         needed = index;
                     }
@@ -297,7 +299,7 @@ impl Opening<'_> {
                     .and_then(|own| own.last())
                     .map_or(0, |own| own.index + 1);
             }
-            // The node that has tables may need entries of this one before it can start.
+            // The peer that has a state store may need this node's entries before it can start.
             let segments = Segments::new(&self.with_recorded_members(), log, objects, None);
             let early = EarlyEntries::new(config, &segments, log.raft_first());
             early.serve_during(Box::pin(self.copy_tables(&segments, needed))).await;
@@ -305,7 +307,7 @@ impl Opening<'_> {
         }
     }
 
-    /// Returns the configuration with the members of the last snapshot, which may be newer.
+    /// Returns the configuration extended by the last snapshot's members, which may be newer.
     fn with_recorded_members(&self) -> RaftConfig {
         let mut config = self.config.clone();
         if let Ok(Some(Ok(last))) = self.snapshots.newest().map(|last| last.map(|it| it.meta())) {
@@ -315,7 +317,7 @@ impl Opening<'_> {
         config
     }
 
-    /// Asks each peer once for a snapshot that covers the entry at `needed`, and installs the first.
+    /// Requests a snapshot that covers `needed` from each peer in turn, and installs the first.
     async fn copy_tables(&self, segments: &Segments, needed: u64) {
         let Self { log, snapshots, incoming, .. } = *self;
         if log.identity().group_id == 0 {
@@ -331,16 +333,16 @@ impl Opening<'_> {
             match copy.await {
                 Ok(()) => return,
                 Err(error) => {
-                    tracing::error!(node_id, address, %error, "cannot copy the tables of this node")
+                    tracing::error!(node_id, address, %error, "failed to copy a peer's state store")
                 }
             }
         }
-        tracing::error!("this node waits for one that has tables, and leaves its log as it is");
+        tracing::error!("waiting for a peer with a usable state store; the log is left unchanged");
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 
-    /// Returns the newest of the live tables, the last snapshot and empty tables that the log continues.
-    /// `None` means that the tables must come from another node.
+    /// Returns the newest state from which the log continues: the live store, the last snapshot or
+    /// an empty store. Returns `None` if the state must come from a peer.
     async fn own_tables(&self, may_replay: bool) -> Result<Option<Shared>, StartError> {
         let Self { log, snapshots, tables, .. } = self;
         let check = |tables: &PathBuf| group_file::check(tables, log.identity().group_id);
@@ -353,12 +355,12 @@ impl Opening<'_> {
             return Ok(Some(live?));
         }
         let mut why =
-            live.as_ref().err().map_or_else(|| "there are none".to_owned(), io::Error::to_string);
-        // The snapshot shares files with the live tables, and therefore their corruption.
+            live.as_ref().err().map_or_else(|| "none exists".to_owned(), io::Error::to_string);
+        // The snapshot shares hard-linked files with the live store, so it may be corrupt too.
         let snapshot =
             match newest.map(|it| unless_full(snapshots.check(&it).map(|()| it))).transpose()? {
                 Some(Err(error)) => {
-                    tracing::warn!(%error, "the last snapshot cannot be read");
+                    tracing::warn!(%error, "failed to read the last snapshot");
                     why = error.to_string();
                     None
                 }
@@ -381,7 +383,7 @@ impl Opening<'_> {
             Ok(empty) if applied.is_none() => empty,
             unusable => {
                 drop(unusable);
-                tracing::warn!(?applied, snapshot = ?position, why, "rebuilding the tables");
+                tracing::warn!(?applied, snapshot = ?position, why, "rebuilding the state store");
                 state::discard(tables)?;
                 Shared::open(tables)?
             }
@@ -393,8 +395,8 @@ impl Opening<'_> {
         Ok(Some(shared))
     }
 
-    /// Makes Raft's log continue after tables that are at `position`. Returns `false`, and changes nothing, if
-    /// entries in between are missing. With `may_replay`, those in the object store count as present.
+    /// Makes Raft's log continue after a state at `position`. Returns `false` and changes nothing
+    /// if there is a gap. With `may_replay`, entries in the object store count as present.
     async fn continue_after(
         &self,
         position: Option<LogPosition>,
@@ -402,10 +404,10 @@ impl Opening<'_> {
     ) -> Result<bool, StartError> {
         let (log, next) = (self.log, position.map_or(0, |position| position.index + 1));
         if let Some(applied) = position.filter(|_| position > log.last()) {
-            // An entry is applied only when it is on this disk, so the log has lost its end.
+            // Entries are applied only after the local flush, so the log has lost its tail.
             let end = log.next_index();
             if !log.can_rejoin() {
-                // With `flush = async`, a power cut takes the end of a log, but not the identity of the node.
+                // With `flush = async`, a power loss can drop the log tail but not the identity.
                 let is_expected = self.config.flush == FlushMode::Async && log.identity().is_member;
                 let behind = StartError::LogBehindTables { next: end, applied: applied.index };
                 return if is_expected { Ok(false) } else { Err(behind) };
@@ -419,7 +421,7 @@ impl Opening<'_> {
             log.reset_after(applied, end).await?;
             return Ok(true);
         }
-        // Raft's log begins too late if the vote file was lost, or if the tables are old.
+        // Raft's log starts too late if the vote file was lost or the state store is stale.
         let raft_first = log.raft_first().max(log.message_first().min(log.next_index()));
         if position >= log.purged() && next >= raft_first {
             return Ok(true);
@@ -438,8 +440,8 @@ impl Opening<'_> {
     }
 }
 
-/// Reads all entries from `next` on, which Raft is about to apply, and waits for those that a peer may supply.
-/// Returns the first one that can never be obtained, and why.
+/// Reads all entries from `next` on, which Raft is about to apply, waiting for peers if necessary.
+/// Returns the index of the first permanently unavailable entry and the reason.
 async fn first_unobtainable(segments: &Segments, mut next: u64) -> Option<(u64, String)> {
     while next < segments.log.next_index() {
         match segments.obtain(next..u64::MAX, CHUNK_BYTES, Sources::All).await {
@@ -450,14 +452,14 @@ async fn first_unobtainable(segments: &Segments, mut next: u64) -> Option<(u64, 
                     } else if format::is_origin(&raw) {
                         return Some((
                             next,
-                            "only a snapshot has the result of this recovery".to_owned(),
+                            "it marks a recovery whose result is only in a snapshot".to_owned(),
                         ));
                     }
                     next += 1;
                 }
             }
             Err(error @ Unavailable::Unreachable(_)) if segments.log.can_rejoin() => {
-                tracing::error!(index = next, %error, "waiting for a node that has this log entry");
+                tracing::error!(index = next, %error, "log entry unavailable; retrying");
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
             Err(error) => return Some((next, error.to_string())),
@@ -466,7 +468,8 @@ async fn first_unobtainable(segments: &Segments, mut next: u64) -> Option<(u64, 
     None
 }
 
-/// Returns the error of a full disk at once: it does not mean that the data is damaged, which would be deleted.
+/// Moves a disk-full error to the outer result, so that the caller does not mistake it for
+/// corruption and delete the data.
 fn unless_full<T>(result: io::Result<T>) -> io::Result<io::Result<T>> {
     match result {
         Err(error) if files::is_full(&error) => Err(error),
@@ -481,7 +484,7 @@ mod tests {
     #[test]
     fn a_log_on_a_disk_of_its_own_is_noticed() {
         let directory = tempfile::tempdir().unwrap();
-        // Files in memory, where the system has them.
+        // `/dev/shm` is a separate file system, where it exists.
         let Ok(other) = tempfile::tempdir_in("/dev/shm") else { return };
         let log = directory.path().join("log");
         fs::create_dir_all(&log).unwrap();
@@ -536,6 +539,6 @@ mod tests {
             fs::create_dir_all(directory.join(name)).unwrap();
         }
         finish_start_over(directory, &Incoming::new(directory.join("incoming"))).unwrap();
-        assert!(fs::metadata(directory.join("state")).is_ok(), "only a file requests it");
+        assert!(fs::metadata(directory.join("state")).is_ok(), "a directory is not a marker");
     }
 }

@@ -1,4 +1,4 @@
-//! What a node says about itself, and about the other members.
+//! Reports the status of this node and its view of the other members.
 
 use std::sync::atomic::Ordering;
 use std::time::UNIX_EPOCH;
@@ -13,28 +13,28 @@ use crate::types::NodeId;
 /// A member of the group, for routes and status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberInfo {
-    /// Its node id.
+    /// The member's node id.
     pub node_id: NodeId,
-    /// `host:port` of its peer port.
+    /// The peer address (`host:port`).
     pub peer_address: String,
-    /// `host:port` that clients dial.
+    /// The `host:port` to which clients connect.
     pub client_address: String,
-    /// First port for classic clients; 0 without one.
+    /// The first port for remoting clients, or 0 if remoting is disabled.
     pub remoting_port: u32,
-    /// Whether it votes; otherwise it is a learner.
+    /// Whether the member is a voter rather than a learner.
     pub voter: bool,
-    /// Whether the leader has not heard of it lately.
+    /// Whether the member has not responded to the leader recently.
     pub silent: bool,
-    /// Whether it is about to stop, so that clients should go to other nodes. Never the leader.
+    /// Whether the member is about to stop, so clients should avoid it. Never set for the leader.
     pub draining: bool,
-    /// Whether it is being removed.
+    /// Whether the member is being removed.
     pub leaving: bool,
-    /// The node that leaves when this one has caught up. 0: none.
+    /// The node to remove once this member has caught up, or 0 for none.
     pub replaces: NodeId,
 }
 
 impl RaftHandle {
-    /// Members of the group as this node knows them, by node id.
+    /// Returns this node's view of the members, ordered by node id.
     pub fn members(&self) -> Vec<MemberInfo> {
         let metrics = self.member.metrics();
         let membership = metrics.membership_config.membership();
@@ -43,7 +43,7 @@ impl RaftHandle {
             openraft::ServerState::Leader => self.member.directory.silent(),
             _ => self.member.directory.told_silent(),
         };
-        // The leader lists itself as silent, too, which is right once it has died and nobody leads.
+        // The leader lists itself as unreachable, which becomes true if it dies with no successor.
         let lives = [Some(self.member.config.node_id), metrics.current_leader];
         let is_silent = |node_id: u64| silent.contains(&node_id) && !lives.contains(&Some(node_id));
         let draining = self.member.directory.draining();
@@ -63,19 +63,20 @@ impl RaftHandle {
             .collect()
     }
 
-    /// The highest feature level that all members of the group have. A node that does not know them yet has its own.
+    /// Returns the highest feature level that all members support, or this node's level if the
+    /// membership is not known yet.
     pub fn feature_level(&self) -> u32 {
         let metrics = self.member.server_metrics();
         let known = feature_level::of_group(metrics.membership_config.membership());
         known.unwrap_or(self.member.config.feature_level)
     }
 
-    /// This node's view of itself.
+    /// Returns the status of this node.
     pub fn status(&self) -> wire::NodeStatusResponse {
         self.member.status()
     }
 
-    /// Shows `text` in this node's status, in place of what `source` said before. Empty: all is well.
+    /// Sets the problem that `source` reports in this node's status. An empty `text` clears it.
     pub fn note_trouble(&self, source: &str, text: String) {
         self.member.note_trouble(source, text);
     }
@@ -88,10 +89,10 @@ impl Member {
             return;
         }
         if text.is_empty() {
-            tracing::info!(source, "this node no longer reports this trouble");
+            tracing::info!(source, "node problem resolved");
             trouble.remove(source);
         } else {
-            tracing::warn!(source, "{text}");
+            tracing::warn!(source, problem = %text, "node problem detected");
             trouble.insert(source.to_owned(), text);
         }
     }
@@ -103,8 +104,8 @@ impl Member {
         let voter = membership.voter_ids().any(|id| id == node_id);
         let applied = self.shared.applied();
         let last = self.log.last();
-        // Raft's metrics begin at 0 and follow a moment later; what the disk holds was promised
-        // before. In a term that they do not know yet, this node neither leads nor knows who does.
+        // Raft's metrics start at term 0 and lag behind the persisted vote. Until they reach its
+        // term, this node is not the leader and does not know the leader.
         let promised = self.log.vote().map_or(0, |vote| vote.term);
         let behind = promised > metrics.current_term;
         let role = match metrics.state {
@@ -115,7 +116,7 @@ impl Member {
             openraft::ServerState::Learner => "learner",
             openraft::ServerState::Shutdown => "stopped",
         };
-        // Without an answer both are unknown.
+        // Zero means that the size is unknown.
         let (disk_free_bytes, disk_total_bytes) =
             raftmq_env::fs::space(&self.config.directory).unwrap_or_default();
         let (certificate, certificate_ends_ms) =
@@ -127,7 +128,7 @@ impl Member {
         let trouble = match &metrics.running_state {
             Err(fatal) => fatal.to_string(),
             Ok(()) if fetch_total_bytes > 0 => format!(
-                "fetching what it lacks: {} of about {} MiB",
+                "fetching missing data: {} of about {} MiB",
                 fetched_bytes >> 20,
                 fetch_total_bytes >> 20
             ),
@@ -145,7 +146,7 @@ impl Member {
             leader_id: metrics.current_leader.filter(|_| !behind).unwrap_or(0),
             last_log_index: last.map_or(0, |last| last.index),
             last_log_term: last.map_or(0, |last| last.term),
-            // Raft's metrics follow a moment later than the tables.
+            // Raft's metrics lag slightly behind the state store.
             commit_index: metrics.local_committed.map_or(0, |id| id.index).max(applied.index()),
             applied_index: applied.index(),
             state_hash: applied.state_hash,
@@ -168,7 +169,7 @@ impl Member {
                 .map(|(node_id, matched)| (*node_id, matched.map_or(0, |id| id.index)))
                 .collect(),
             membership: match (voter, membership.get_node(&node_id).is_some()) {
-                // What it knows of the group is older than the loss of its disk.
+                // The stored membership predates the loss of this node's volume.
                 _ if !self.is_admitted() => "none",
                 (true, _) => "voter",
                 (false, true) => "learner",
@@ -191,7 +192,8 @@ impl Member {
             not_ready: self.not_ready(&metrics),
             certificate: certificate.display().to_string(),
             certificate_ends_ms,
-            // Without tiered storage, a node that has all its segments has deleted only expired ones.
+            // Without tiered storage, a node that has all its segments has deleted only expired
+            // ones.
             deleted_before: match self.config.tier_to.is_none() && self.segments.is_complete() {
                 true => self.log.message_first(),
                 false => 0,

@@ -1,4 +1,4 @@
-//! Uploads segments to the object store and deletes them there. The broker decides when.
+//! Uploads segments to the object store and deletes expired objects. The broker schedules both.
 
 use std::io;
 
@@ -15,7 +15,8 @@ use crate::segments::object_store::OBJECT_BYTES;
 use crate::segments::object_store::Operation;
 
 impl RaftHandle {
-    /// Returns the most recent failure of the object store, or that `tier_to` does not name it.
+    /// Returns the most recent object store failure, or an error message if remote segments exist
+    /// but `tier_to` is not set.
     pub fn tier_failure(&self) -> Option<String> {
         match self.member.config.tier_to.is_none() && self.store().manifest().has_remote() {
             true => Some(NOT_NAMED.to_owned()),
@@ -34,12 +35,12 @@ impl RaftHandle {
         self.member.segments.objects.failure(|operation| operation == Operation::Read)
     }
 
-    /// Copies `segment` into this group's folder of the object store, and reads it back. Returns the
-    /// objects, for [`raftmq_proto::raftmq::UpdateManifest`]. Every leader cuts the same objects, so a
-    /// repeated upload overwrites an interrupted one.
+    /// Uploads `segment` to this group's folder in the object store, and verifies it by reading it
+    /// back. Returns the objects for [`raftmq_proto::raftmq::UpdateManifest`]. Object boundaries
+    /// are deterministic, so a retry by any leader overwrites an interrupted upload.
     ///
     /// # Errors
-    /// An entry is unavailable, or the store failed.
+    /// Fails if an entry is unavailable or an object store request fails.
     pub async fn upload(&self, segment: &SegmentRecord) -> io::Result<Vec<StoredObject>> {
         self.check_mounted(segment.first_index.saturating_sub(1)).await?;
         let objects = &self.member.segments.objects;
@@ -58,7 +59,7 @@ impl RaftHandle {
                 let Some((object, content)) = unchecked else { return Ok(()) };
                 objects.check(object, content).await
             };
-            // One object is read back while the next is written: a link carries both directions at once.
+            // Verify one object while uploading the next, because the link is full duplex.
             (unchecked, ()) = tokio::try_join!(write, check)?;
             match &unchecked {
                 Some((object, _)) => uploaded.push(*object),
@@ -67,7 +68,7 @@ impl RaftHandle {
         }
     }
 
-    /// Returns the object that begins with `first_index`, in a segment that ends before `end`.
+    /// Builds the object that starts at `first_index`, in a segment that ends before `end`.
     async fn cut_object(&self, first_index: u64, end: u64) -> io::Result<(StoredObject, Bytes)> {
         let (mut content, mut next_index) = (Vec::new(), first_index);
         while next_index < end && content.len() < OBJECT_BYTES {
@@ -75,7 +76,7 @@ impl RaftHandle {
             let obtained = self.member.segments.obtain(next_index..end, budget, Sources::All).await;
             let mut frames = obtained.map_err(io::Error::other)?;
             assert!(!frames.is_empty(), "the log ends within the sealed segment at {next_index}");
-            // A peer sends whole chunks, whatever the budget is.
+            // A peer sends whole chunks regardless of the budget.
             let mut bytes = 0;
             frames.retain(|(_, raw)| (bytes < budget, bytes += raw.len()).0);
             next_index += frames.len() as u64;
@@ -85,9 +86,9 @@ impl RaftHandle {
         Ok((StoredObject { group_id, first_index, next_index, bytes }, content.into()))
     }
 
-    /// Checks that the store has the last object of the segment with the entry at `index`, if this
-    /// group uploaded it. A directory that is not mounted fails: what is written or deleted there
-    /// does not reach the real store.
+    /// Checks that the store has the last object of the segment that holds `index`, if this group
+    /// uploaded it. This detects an unmounted directory, where writes and deletions would not reach
+    /// the real store.
     ///
     /// Returns whether there was such an object to check.
     async fn check_mounted(&self, index: u64) -> io::Result<bool> {
@@ -105,8 +106,8 @@ impl RaftHandle {
         Ok(true)
     }
 
-    /// Checks that the store has the remote `segment`, whose file is about to be deleted. If an older object is visible and
-    /// this one is missing, it uploads the segment again.
+    /// Checks that the store has the remote `segment` before its local file is deleted. Uploads it
+    /// again if it is missing although the previous segment is present.
     pub(super) async fn check_uploaded(&self, segment: &SegmentRecord) -> io::Result<()> {
         let last = *segment.objects.last().expect("a remote segment has objects");
         let objects = &self.member.segments.objects;
@@ -118,11 +119,11 @@ impl RaftHandle {
         objects.find(last).await
     }
 
-    /// Deletes the objects of the `expired` segments. It leaves the objects of another group, which
-    /// may still be running.
+    /// Deletes the objects of the `expired` segments, except for objects written by another group,
+    /// which may still be running.
     ///
     /// # Errors
-    /// The store failed.
+    /// Fails if an object store request fails.
     pub async fn delete_objects(&self, expired: &[SegmentRecord]) -> io::Result<()> {
         self.check_mounted(self.look_up(|store| store.manifest().first_index()).await).await?;
         for object in expired.iter().flat_map(|segment| &segment.objects) {
@@ -133,18 +134,18 @@ impl RaftHandle {
         Ok(())
     }
 
-    /// Deletes this group's objects that the manifest will never name, such as those of a segment that
-    /// expired during its upload. It lists all objects of the group.
+    /// Deletes this group's objects that the manifest will never reference, for example because
+    /// their segment expired during the upload. This lists all objects of the group.
     ///
     /// # Errors
-    /// The store failed.
+    /// Fails if an object store request fails.
     pub async fn delete_orphans(&self) -> io::Result<()> {
         let objects = &self.member.segments.objects;
         let mut listed = objects.list(self.broker_group_id()).await?;
         let orphans = self.look_up(move |store| {
             let (manifest, first_index) = (store.manifest(), store.manifest().first_index());
             listed.retain(|listed| match manifest.segment(listed.first_index) {
-                // A segment that is local, or in another group's objects, is still to be uploaded.
+                // A segment that is local or in another group's objects may still be uploaded.
                 Some(segment) => {
                     let is_final =
                         segment.objects.first().is_some_and(|it| it.group_id == listed.group_id);
@@ -156,7 +157,7 @@ impl RaftHandle {
             listed
         });
         for orphan in orphans.await {
-            tracing::info!(?orphan, "deleting an object that the manifest does not name");
+            tracing::info!(?orphan, "deleting an orphaned object");
             objects.delete(orphan).await?;
         }
         Ok(())

@@ -1,8 +1,8 @@
-//! Moves leadership away from a slow or full disk.
+//! Transfers leadership away from a node with a slow or full disk.
 //!
-//! Heartbeats need no disk, so a leader whose disk hangs would lead forever, and one with a slow disk
-//! would slow down a group that could do without it. Leadership moves only if the others are much
-//! better off: where all disks are slow, a slow leader is better than none.
+//! Heartbeats do not touch the disk, so a leader with a stalled disk would never be replaced, and a
+//! slow leader would slow down the whole group. Leadership moves only if the peers' disks are much
+//! faster: if all disks are slow, a slow leader is better than none.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,12 +15,12 @@ use super::leadership;
 use crate::types::NodeId;
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
-/// What appends may usually wait for the leader's disk. Well above what a healthy one takes.
+/// The typical flush latency from which a disk is slow. It is well above a healthy latency.
 const SLOW_WAIT: Duration = Duration::from_millis(200);
-/// From here on a single append counts. Healthy disks stall for less now and then.
+/// The age from which a single unflushed append counts as a stall. Healthy disks pause for less.
 const STALLED_AFTER: Duration = Duration::from_secs(2);
-/// How many times longer appends must wait here than they waited at worst elsewhere. Equally slow disks
-/// differ by less: an append waits for one flush, or for almost two.
+/// The minimum ratio of the local flush latency to a peer's worst latency. Equally slow disks
+/// differ by less, because an append waits for between one and two flushes.
 const BETTER_FACTOR: u32 = 3;
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -38,23 +38,23 @@ pub(super) async fn watch_disk(member: Arc<Member>) {
         }
         let Some(successor) = find_successor(&member, wait).await else { continue };
         let wait_ms = wait.as_millis();
-        tracing::error!(wait_ms, successor, "this disk is slow or full: handing leadership over");
+        tracing::error!(wait_ms, successor, "disk is slow or full; transferring leadership");
         metrics::counter!("raftmq_disk_stalls_total").increment(1);
         if let Err(error) = leadership::transfer(&member, Some(successor)).await {
-            tracing::error!(error, "could not hand leadership over");
+            tracing::error!(error, "failed to transfer leadership");
         }
     }
 }
 
 impl Member {
-    /// What counts as the wait for the disk when appends `waited` this long: a full disk is as bad as one that hangs.
+    /// Returns the effective flush latency, treating a full disk as a stalled disk.
     pub(super) fn disk_wait(&self, waited: Duration) -> Duration {
         if self.full_disk().is_some() { waited.max(STALLED_AFTER) } else { waited }
     }
 }
 
-/// The voter with the longest log among those with a much better disk. None unless these are a
-/// majority: without one, each commit waits for a slow disk under any leader.
+/// Returns the voter with the longest log among the voters with a much faster disk. Returns `None`
+/// unless they form a quorum, because every commit would still wait for a slow disk.
 async fn find_successor(member: &Member, wait: Duration) -> Option<NodeId> {
     let metrics = member.server_metrics();
     let membership = metrics.membership_config.membership();

@@ -1,10 +1,11 @@
-//! For whom a Raft message is, sent with each call and checked by the receiver.
+//! The intended recipient of a Raft message, which is sent with each request and checked on
+//! receipt.
 //!
-//! Addresses outlive what was there: another node, another group or the same node with another disk may
-//! come up under an old address and must not answer in its place. An answer "it is on my disk" would
-//! count for a node that has nothing, and a vote of another group would depose the leader of this one.
+//! Another node, another group, or the same node with a new volume can appear at an old address.
+//! Its acknowledgements would be credited to a node that lacks the entries, and a vote from another
+//! group would depose this group's leader.
 //!
-//! Not here: authentication of the sender, by certificates if they are configured (`raftmq_env::net`).
+//! This is not authentication; `raftmq_env::net` authenticates peers if TLS is configured.
 
 use crate::types::NodeId;
 use tonic::Request;
@@ -16,7 +17,7 @@ use tonic::service::Interceptor;
 
 const KEY: &str = "raftmq-to";
 
-/// A node of a group, with the volume it has.
+/// The group id, node id and volume id of a recipient.
 #[derive(Clone, Debug)]
 pub(crate) struct Addressee {
     value: MetadataValue<Ascii>,
@@ -25,16 +26,17 @@ pub(crate) struct Addressee {
 impl Addressee {
     pub(crate) fn new(group_id: u64, node_id: NodeId, volume_id: &str) -> Self {
         let value = format!("{group_id:016x}/{node_id}/{volume_id}");
-        // A volume id that is no header value, from a damaged membership, is nobody's.
+        // A corrupt volume id that is not a valid header value yields an identity that matches no
+        // node.
         Self { value: value.parse().unwrap_or(MetadataValue::from_static("")) }
     }
 
-    /// Any node of the group.
+    /// Returns an identity for any node of the group.
     pub(crate) fn any_of(group_id: u64) -> Self {
         Self::new(group_id, 0, "")
     }
 
-    /// Refuses a message that is for another group.
+    /// Rejects a message for another group.
     pub(crate) fn check_group(&self, metadata: &MetadataMap) -> Result<(), Status> {
         let group = |value: &MetadataValue<Ascii>| {
             value.to_str().ok()?.split_once('/').map(|(group, _)| group.to_owned())
@@ -45,12 +47,12 @@ impl Addressee {
         }
     }
 
-    /// Refuses a message that is for somebody else, or does not say for whom it is.
+    /// Rejects a message that names a different recipient or none.
     pub(crate) fn check(&self, metadata: &MetadataMap) -> Result<(), Status> {
         match metadata.get(KEY) {
             Some(value) if *value == self.value => Ok(()),
             other => Err(Status::failed_precondition(format!(
-                "the message is for {other:?}, this is {:?}",
+                "the message is addressed to {other:?}, but this node is {:?}",
                 self.value
             ))),
         }
@@ -69,7 +71,7 @@ mod tests {
     use super::*;
 
     fn message_to(mut addressee: Addressee) -> MetadataMap {
-        let request = addressee.call(Request::new(())).expect("a request");
+        let request = addressee.call(Request::new(())).expect("the interceptor never fails");
         request.metadata().clone()
     }
 
@@ -78,7 +80,7 @@ mod tests {
         let own = Addressee::new(7, 2, "a");
         assert!(own.check(&message_to(Addressee::new(7, 2, "a"))).is_ok());
         let another_node = own.check(&message_to(Addressee::new(7, 3, "a")));
-        assert_eq!(another_node.expect_err("refused").code(), tonic::Code::FailedPrecondition);
+        assert_eq!(another_node.expect_err("rejected").code(), tonic::Code::FailedPrecondition);
         assert!(own.check(&message_to(Addressee::new(8, 2, "a"))).is_err());
         assert!(own.check(&message_to(Addressee::new(7, 2, "b"))).is_err());
         assert!(own.check(&MetadataMap::new()).is_err());

@@ -1,10 +1,11 @@
-//! Where each member is, with which volume, and whether it answers.
+//! Tracks each member's address, volume and reachability.
 //!
-//! The group's membership says where. A member that has moved says it itself until the membership follows,
-//! which takes a leader: without that, a group of which all members have moved would never elect one.
+//! Addresses come from the membership. A member that has moved announces its new address directly
+//! until the membership is updated, because that update needs a leader. Otherwise a group whose
+//! members have all moved could never elect one.
 //!
-//! Only the leader hears of all members. It tells the others with each heartbeat who is silent, and who is being
-//! drained.
+//! Only the leader is in contact with all members, so its heartbeats list the unreachable members
+//! and the draining node.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -19,50 +20,50 @@ use crate::types::Membership;
 use crate::types::Node;
 use crate::types::NodeId;
 
-/// After this time, the process of a node that was about to stop has ended, and the others have noticed.
+/// The time in which a stopping node is expected to exit and its peers to notice.
 pub(crate) const STOP_TIME: Duration = Duration::from_secs(15);
-/// A member that has not answered for this long counts as silent.
+/// The time without a response after which a member is unreachable.
 const SILENT_AFTER: Duration = Duration::from_secs(2);
-/// In the header of a heartbeat, once for each silent member: its node id. The leader counts as one.
+/// The heartbeat header with one node id per unreachable member, including the leader itself.
 const SILENT: &str = "raftmq-silent";
-/// In the header of a heartbeat: the id of the node that is being drained.
+/// The heartbeat header with the id of the draining node.
 const DRAINING: &str = "raftmq-draining";
 
-/// Shared by all connections of a node.
+/// The member addresses and reachability, shared by all connections of a node.
 #[derive(Clone, Default)]
 pub(crate) struct Directory(Arc<RwLock<Entries>>);
 
 #[derive(Default)]
 struct Entries {
     current: BTreeMap<NodeId, Node>,
-    /// The last membership. What is new in it is newer than what a member said.
+    /// The last membership. A record that changes in it overrides an announced address.
     recorded: BTreeMap<NodeId, Node>,
-    /// When each member last answered this node.
+    /// The time of each member's last response.
     answered: BTreeMap<NodeId, Instant>,
-    /// Members that are silent according to the last heartbeat of the leader.
+    /// The unreachable members according to the leader's last heartbeat.
     told_silent: BTreeSet<NodeId>,
-    /// The node that is being drained, and when this node last heard of that.
+    /// The draining node, and the time of the last report about it.
     draining: Option<(NodeId, Instant)>,
-    /// Other nodes to which this one has connected, also those that are no members any more: never many.
+    /// The nodes to which this node has connected. Former members stay, but the set is small.
     peers: BTreeSet<NodeId>,
-    /// Since when this node has told others who is silent, and when it last did.
+    /// The first and last heartbeat time of this node's current period as leader.
     telling: Option<(Instant, Instant)>,
-    /// Members that are silent according to the log lines of this node.
+    /// The members that were last logged as unreachable.
     logged_silent: BTreeSet<NodeId>,
 }
 
 impl Directory {
-    /// The member as it is to be reached now.
+    /// Returns the current record of a member.
     pub(crate) fn get(&self, node_id: NodeId) -> Option<Node> {
         self.0.read().current.get(&node_id).cloned()
     }
 
-    /// Every member, by node id.
+    /// Returns all members by node id.
     pub(crate) fn nodes(&self) -> BTreeMap<NodeId, Node> {
         self.0.read().current.clone()
     }
 
-    /// The membership is now this one.
+    /// Applies the records that changed since the previous membership.
     pub(crate) fn follow(&self, membership: &Membership) {
         let recorded: BTreeMap<NodeId, Node> =
             membership.nodes().map(|(node_id, node)| (*node_id, node.clone())).collect();
@@ -81,22 +82,21 @@ impl Directory {
         *before = recorded;
     }
 
-    /// A member has said, and proved, that it is there now.
+    /// Overrides a member's record with a verified new address.
     pub(crate) fn move_to(&self, node_id: NodeId, node: Node) {
         self.0.write().current.insert(node_id, node);
     }
 
-    /// This node connects to another one.
+    /// Records that this node has connected to a peer.
     pub(crate) fn note_peer(&self, node_id: NodeId) {
         self.0.write().peers.insert(node_id);
     }
 
-    /// The member has answered this node.
     pub(crate) fn note_answer(&self, node_id: NodeId) {
         self.0.write().answered.insert(node_id, Instant::now());
     }
 
-    /// Members that have not answered this node lately, itself included.
+    /// Returns the members that have not responded recently, including this node.
     pub(crate) fn silent(&self) -> BTreeSet<NodeId> {
         let entries = self.0.read();
         let answers = |node_id: &NodeId| {
@@ -105,23 +105,23 @@ impl Directory {
         entries.current.keys().copied().filter(|node_id| !answers(node_id)).collect()
     }
 
-    /// Members that have not answered the leader lately, according to its last heartbeat.
+    /// Returns the unreachable members according to the leader's last heartbeat.
     pub(crate) fn told_silent(&self) -> BTreeSet<NodeId> {
         self.0.read().told_silent.clone()
     }
 
-    /// This node leads, and has let a node stop.
+    /// Records that this node, as leader, has approved the stop of a node.
     pub(crate) fn note_draining(&self, node_id: NodeId) {
         self.0.write().draining = Some((node_id, Instant::now()));
     }
 
-    /// The node that is being drained.
+    /// Returns the node that is being drained.
     pub(crate) fn draining(&self) -> Option<NodeId> {
         let (node_id, since) = self.0.read().draining?;
         (since.elapsed() < STOP_TIME).then_some(node_id)
     }
 
-    /// Says in the header of a heartbeat who is silent or being drained, and in the log when the former changes.
+    /// Writes the unreachable and draining nodes to a heartbeat, and logs reachability changes.
     pub(crate) fn tell_silent(&self, header: &mut MetadataMap) {
         if let Some(node_id) = self.draining() {
             header.insert(DRAINING, node_id.into());
@@ -130,19 +130,19 @@ impl Directory {
         for node_id in &silent {
             header.append(SILENT, (*node_id).into());
         }
-        // Those that did not vote for a new leader have not had the time to answer it.
+        // Nodes that did not vote for a new leader have not had time to respond to it yet.
         if !self.has_led_for_long() {
             return;
         }
         for (node_id, is_silent) in self.changes(silent) {
             match is_silent {
-                true => tracing::warn!(node_id, "a node does not answer"),
-                false => tracing::info!(node_id, "a node answers again"),
+                true => tracing::warn!(node_id, "peer is unreachable"),
+                false => tracing::info!(node_id, "peer is reachable again"),
             }
         }
     }
 
-    /// Whether every running node has had time to answer the heartbeats of this node.
+    /// Records a heartbeat, and returns whether every live node has had time to respond to one.
     fn has_led_for_long(&self) -> bool {
         let (now, mut entries) = (Instant::now(), self.0.write());
         let goes_on = |(_, last): &(Instant, Instant)| last.elapsed() <= SILENT_AFTER;
@@ -151,11 +151,12 @@ impl Directory {
         since.elapsed() > SILENT_AFTER
     }
 
-    /// The members that have stopped or resumed answering since the last call, and whether each is silent now.
+    /// Returns each member whose reachability changed since the last call, and `true` if it is now
+    /// unreachable.
     fn changes(&self, silent: BTreeSet<NodeId>) -> Vec<(NodeId, bool)> {
         let mut entries = self.0.write();
         let Entries { current, peers, logged_silent, .. } = &mut *entries;
-        // The leader itself never answers.
+        // Exclude the leader, which never responds to itself.
         let silent = silent.intersection(peers).copied().collect();
         let before = std::mem::replace(logged_silent, silent);
         let is_member = |node_id: &NodeId| current.contains_key(node_id);
@@ -163,7 +164,7 @@ impl Directory {
         changed.map(|node_id| (node_id, logged_silent.contains(&node_id))).collect()
     }
 
-    /// Notes what the leader says in the header of a heartbeat.
+    /// Reads the unreachable and draining nodes from a heartbeat.
     pub(crate) fn hear_silent(&self, header: &MetadataMap) {
         let silent = header.get_all(SILENT).iter().filter_map(|it| it.to_str().ok()?.parse().ok());
         let draining = header.get(DRAINING).and_then(|it| it.to_str().ok()?.parse().ok());
@@ -185,7 +186,7 @@ mod tests {
 
     fn membership(ports: [u16; 2]) -> Membership {
         let nodes: BTreeMap<u64, Node> = (1..).zip(ports.map(at)).collect();
-        Membership::new(vec![BTreeSet::from([1, 2])], nodes).expect("a membership")
+        Membership::new(vec![BTreeSet::from([1, 2])], nodes).expect("valid membership")
     }
 
     #[test]

@@ -1,10 +1,11 @@
-//! Raft between nodes, over gRPC.
+//! The gRPC transport for Raft. This module is the client side, and `server` is the server side.
 //!
-//! Each follower has three connections: one for the pipelined stream of appends, one for heartbeats
-//! (which must not wait behind bulk data), one for snapshots. Entries travel as the frames that lie
-//! in the segment files.
+//! The leader has three connections to each follower: one for the pipelined append stream (Raft
+//! thesis §10.2.2), one for heartbeats, which must not queue behind bulk data, and one for
+//! snapshots. Entries are sent in the frame format of the segment files.
 //!
-//! Not here: forwarding of client calls (`broker`).
+//! Each request names its recipient (`Addressee`), and connections follow address changes
+//! (`Directory`). The broker, not this module, forwards client requests.
 
 mod addressee;
 pub(crate) mod directory;
@@ -74,42 +75,44 @@ use raftmq_env::net;
 use raftmq_env::net::Channel;
 use raftmq_env::net::Endpoint;
 
-/// Largest message between peers: one append is at most 1 MiB of frames unless a single entry is
-/// larger.
+/// The maximum size of a peer message. An append has about 1 MiB of frames, unless a single entry
+/// is larger.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 80 << 20;
-/// Longest wait for an answer to an append while one is outstanding: several flushes of a slow disk. While
-/// it lasts, Raft purges nothing of what the follower is being sent.
+/// The timeout for the response to an in-flight append, which allows for several slow flushes.
+/// Until it expires, Raft cannot purge the entries being sent.
 const APPEND_ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Wait after a failed connection. Short: a restarted follower is needed soon.
+/// The delay after a failed connection. It is short so that a restarted follower rejoins quickly.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a request that only carries the commit index may wait. The next entries carry it, too, and each request
-/// costs as much as a small entry. A client that creates a topic at a follower waits as long.
+/// The maximum delay of a request that carries only the commit index. Such a request costs as much
+/// as a small entry, and the next entries carry the index too. A client that creates a topic
+/// through a follower sees this delay.
 const COMMIT_WAIT: Duration = Duration::from_millis(20);
-/// How often small entries tell a follower the commit index. It then applies several entries at once, which takes less
-/// processor time than one after each append.
+/// The interval at which small appends advance a follower's commit index. The follower then applies
+/// entries in batches, which uses less CPU.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(10);
-/// Bytes of commands from which on an append always tells it: the follower would fall behind in large steps.
+/// The size from which an append always carries the current commit index, to limit follower lag.
 const LARGE_APPEND_BYTES: usize = 32 << 10;
-/// Enough for healthy disks, and short beside the random part of the election time-out.
+/// The timeout of a term reservation: enough for a healthy disk, and short compared with the random
+/// part of the election timeout.
 const RESERVATION_WAIT: Duration = Duration::from_millis(50);
 
-/// Makes connections to peers.
+/// The factory for connections to peers.
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(crate) log: CommitLog,
     pub(crate) directory: Directory,
     pub(crate) own_address: String,
-    /// What is wrong with the tables of this node, once it has noticed that. Empty before.
+    /// Reports corruption of the local state store. The value is empty until corruption is found.
     pub(crate) damage: Arc<watch::Sender<String>>,
     /// See [`crate::log_store::LogStore::unsent`].
     pub(crate) unsent: Arc<AtomicU64>,
 }
 
-/// Says with each call for whom it is.
+/// A peer client that names the intended recipient in each request.
 pub(crate) type RaftClient = PeerClient<InterceptedService<Channel, Addressee>>;
 
-/// What a connection is for.
+/// The traffic that a connection carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
     Append,
@@ -117,32 +120,32 @@ enum Purpose {
     Snapshot,
 }
 
-/// A connection to one peer. Follows it to another address or volume: openraft keeps a connection for
-/// as long as the peer is a member.
+/// A connection to one peer. It follows changes of the peer's address or volume, because openraft
+/// keeps a connection for as long as the peer is a member.
 pub(crate) struct Connection {
     network: Network,
     node_id: NodeId,
-    /// Whom `client` connects to.
+    /// The record for which `client` was created.
     node: Node,
     client: RaftClient,
     purpose: Purpose,
 }
 
-/// A client for the peer at `address` (`host:port`), for calls to any node there. Connects when
-/// first used, resolving the name again each time.
+/// Returns a client for any node at `address` (`host:port`). It connects lazily, and resolves the
+/// host name on every connection attempt.
 pub fn peer_client(address: &str) -> Result<PeerClient<Channel>, tonic::transport::Error> {
     Ok(PeerClient::new(channel(address)?)
         .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX))
 }
 
-/// A client for `addressee`, at `address` (`host:port`).
+/// Returns a client for `addressee` at `address` (`host:port`).
 pub(crate) fn client(addressee: Addressee, address: &str) -> RaftClient {
     let channel = match channel(address) {
         Ok(channel) => channel,
-        // An address was checked when its node joined; what is no address is never reachable.
+        // Addresses are validated when a node joins. Treat an invalid address as unreachable.
         Err(error) => {
-            tracing::error!(address, %error, "not an address");
+            tracing::error!(address, %error, "invalid peer address");
             net::connect_lazy(&Endpoint::from_static("http://0.0.0.0:1"))
         }
     };
@@ -286,7 +289,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
 type AppendStream<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
 impl Connection {
-    /// Connects again if the peer has moved.
+    /// Returns the client, reconnecting if the peer's address or volume has changed.
     fn client(&mut self) -> &mut RaftClient {
         if let Some(node) = self.network.directory.get(self.node_id)
             && !types::is_same_place(&node, &self.node)
@@ -316,7 +319,7 @@ impl Connection {
         let mut response = verified(response)?;
         self.network.directory.note_answer(self.node_id);
         if pre_vote && response.granted {
-            // The vote that follows needs this node's own vote, too.
+            // The election that follows also needs this node's vote, so reserve the term locally.
             response.granted =
                 is_term_reserved(&self.network.log, types::vote_to_wire(&rpc.vote).term).await;
         }
@@ -325,7 +328,7 @@ impl Connection {
         Ok(VoteResponse::new(vote, last_log_id, response.granted))
     }
 
-    /// Heartbeats: a call each, so that the next one does not wait for a lost one.
+    /// Sends each heartbeat as a separate RPC, so that a lost heartbeat does not block the next.
     async fn one_by_one<'s, S>(
         &'s mut self,
         input: S,
@@ -351,7 +354,7 @@ impl Connection {
         Ok(Box::pin(answers.inspect(self.note_answers())))
     }
 
-    /// Bulk: one stream, many requests under way, answers in order.
+    /// Sends appends on one stream, with many requests in flight and responses in order.
     async fn pipelined<'s, S>(
         &'s mut self,
         input: S,
@@ -362,9 +365,11 @@ impl Connection {
         let sent = Arc::new(AtomicU64::new(0));
         let counter = sent.clone();
         let input = WithoutSpareCommits::new(input);
-        // Requests end with the answers. Otherwise this stream would continue and take requests meant for the next one.
+        // End the request stream with the response stream. Otherwise it would consume requests
+        // meant for the next stream.
         let (open, closed) = oneshot::channel::<()>();
-        // Raft would retry an unreadable entry forever. After an error, it sends a snapshot if that entry can be purged.
+        // Raft would retry an unreadable entry forever. After a stream error, it sends a snapshot
+        // instead if that entry can be purged.
         let (unsent, is_stuck) = (self.network.unsent.clone(), Arc::new(AtomicBool::new(false)));
         let stuck = is_stuck.clone();
         let requests = input.map(move |rpc| {
@@ -383,8 +388,8 @@ impl Connection {
         let answers = match self.client().append(requests).await {
             Ok(response) => response.into_inner(),
             Err(status) => {
-                // openraft waits between attempts only once it has sent something; a peer that
-                // refuses connections would be asked thousands of times a second.
+                // openraft backs off only after it has sent something, so it would retry a refused
+                // connection thousands of times per second.
                 tokio::time::sleep(RECONNECT_INTERVAL).await;
                 return Err(rpc_error(status));
             }
@@ -398,9 +403,9 @@ impl Connection {
                         Ok(Ok(Some(answer))) => break append_result(answer),
                         Ok(Ok(None)) => return None,
                         Ok(Err(status)) => break Err(rpc_error(status)),
-                        // Nothing is owed: silence is fine. Otherwise the answer is lost.
+                        // A timeout is harmless if no request is in flight.
                         Err(_) if sent.load(Ordering::Relaxed) == received => (),
-                        Err(_) => break Err(unreachable("no answer to an append in time")),
+                        Err(_) => break Err(unreachable("append response timed out")),
                     }
                 };
                 let open = item.is_ok().then_some(open);
@@ -415,7 +420,7 @@ impl Connection {
         Ok(Box::pin(results))
     }
 
-    /// For the answers to appends: each one shows that the member is alive.
+    /// Returns a callback that marks the peer as reachable on each append response.
     fn note_answers(
         &self,
     ) -> impl Fn(&Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>) + use<> {
@@ -428,17 +433,18 @@ impl Connection {
     }
 }
 
-/// Requests for a follower, without those that only carry the commit index if entries follow soon. Small entries carry a
-/// new index every [`COMMIT_INTERVAL`]; when the last of them is committed, Raft makes a request that tells so.
+/// An append stream that drops commit-only requests if entries follow soon. Small appends advance
+/// the commit index once per [`COMMIT_INTERVAL`]; Raft sends a commit-only request after the last
+/// of them commits.
 struct WithoutSpareCommits<S> {
     input: Fuse<S>,
-    /// The commit index that entries last carried, and since when. `None` before the first request, which is never held
-    /// back: it may probe where the logs diverge.
+    /// The commit index last sent with entries, and its time. It is `None` before the first
+    /// request, which is never deferred because it may probe where the logs diverge.
     told: Option<(Option<LogId>, Instant)>,
-    /// The newest that was held back, and until when.
+    /// The newest deferred commit-only request and its deadline.
     held: Option<(AppendEntriesRequest<TypeConfig>, Instant)>,
-    /// Keeps running when entries arrive, and is reset only after it expires: that wakes a thread, and would be done for
-    /// each entry.
+    /// The timer for `held`. It is reset only after it expires, because a reset for each entry
+    /// would wake a thread each time.
     timer: Pin<Box<Sleep>>,
 }
 
@@ -495,18 +501,18 @@ where
 fn is_small(request: &AppendEntriesRequest<TypeConfig>) -> bool {
     let bytes = request.entries.iter().map(|entry| match &entry.payload {
         EntryPayload::Normal(body) => body.commands.len(),
-        // Elections and changes of the members are not delayed.
+        // Never delay the commit of a new leader's blank entry or a membership change.
         EntryPayload::Blank | EntryPayload::Membership(_) => LARGE_APPEND_BYTES,
     });
     bytes.sum::<usize>() < LARGE_APPEND_BYTES
 }
 
-/// Reserves `term` on this node's disk, and returns whether that is done already.
+/// Reserves `term` on disk, and returns whether the reservation completed in time.
 ///
-/// Raft gives up on a vote that takes longer than its time-outs and tries again with the next term, so
-/// votes must not wait for slow disks. A question whether a node would vote is repeated with the same
-/// term: the answer is yes once the disk is ready. An answer that waited for the disk would reach all
-/// candidates at the same moment, and split their votes.
+/// A vote must be persisted before it is granted (Raft thesis §3.8), but a slow vote makes Raft
+/// time out and retry with the next term. A pre-vote (§9.6) is retried with the same term, so it is
+/// granted only once the reservation is durable. Waiting for the disk instead would respond to all
+/// candidates at the same moment and split the vote.
 async fn is_term_reserved(log: &CommitLog, term: u64) -> bool {
     matches!(tokio::time::timeout(RESERVATION_WAIT, log.reserve_term(term)).await, Ok(Ok(())))
 }
@@ -527,28 +533,28 @@ pub(crate) fn append_to_wire(rpc: AppendEntriesRequest<TypeConfig>) -> wire::App
     .sealed()
 }
 
-/// A damaged answer counts as no answer.
-#[expect(clippy::result_large_err, reason = "openraft's error holds the record of a node")]
+/// Verifies the checksum, and treats a corrupt response like a lost response.
+#[expect(clippy::result_large_err, reason = "openraft's error type contains a `Node`")]
 fn verified<M: Checksummed>(answer: M) -> Result<M, RPCError<TypeConfig>> {
     answer.verified().map_err(|damaged| unreachable(&damaged.to_string()))
 }
 
-#[expect(clippy::result_large_err, reason = "openraft's error holds the record of a node")]
+#[expect(clippy::result_large_err, reason = "openraft's error type contains a `Node`")]
 fn append_result(
     response: wire::AppendResponse,
 ) -> Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>> {
-    use wire::append_response::Result as Answer;
+    use wire::append_response::Result as Outcome;
     Ok(match verified(response)?.result {
-        Some(Answer::Flushed(flushed)) => Ok(flushed.log_id.map(types::log_id_from_wire)),
-        Some(Answer::Conflict(id)) => Err(StreamAppendError::Conflict(types::log_id_from_wire(id))),
-        Some(Answer::HigherVote(vote)) => {
+        Some(Outcome::Flushed(flushed)) => Ok(flushed.log_id.map(types::log_id_from_wire)),
+        Some(Outcome::Conflict(id)) => Err(StreamAppendError::Conflict(types::log_id_from_wire(id))),
+        Some(Outcome::HigherVote(vote)) => {
             Err(StreamAppendError::HigherVote(types::vote_from_wire(vote)))
         }
-        None => return Err(unreachable("an empty answer to an append")),
+        None => return Err(unreachable("empty append response")),
     })
 }
 
-/// Makes openraft wait before it tries again; an error that lets it retry at once would spin.
+/// Maps every status to `Unreachable`, so that openraft backs off instead of retrying in a loop.
 fn rpc_error(status: tonic::Status) -> RPCError<TypeConfig> {
     unreachable(&format!("{:?}: {}", status.code(), status.message()))
 }

@@ -1,8 +1,8 @@
-//! The peer service: what other nodes of the group ask of this one.
+//! The gRPC service that handles requests from the other nodes of the group.
 //!
-//! Invariant: before the group has taken this node in with the disk that it has, it answers no Raft
-//! message; before its disk holds what the group counts on, it does not vote; and it never answers a
-//! message that is for another node, volume or group, or whose term no group can have reached.
+//! A node rejects all Raft messages until it is admitted with its current volume, and does not vote
+//! until it is a confirmed member. It always rejects messages for another node, volume or group,
+//! and messages with an implausibly high term.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use openraft::raft::VoteRequest;
 use raftmq_proto::checksum::Checksummed;
 use raftmq_proto::limits::TERM_STEP_MAX;
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::raftmq::append_response::Result as Answer;
+use raftmq_proto::raftmq::append_response::Result as Outcome;
 use raftmq_proto::raftmq::peer_server::Peer;
 use tonic::Request;
 use tonic::Response;
@@ -34,7 +34,7 @@ use crate::types::NodeId;
 use crate::types::TypeConfig;
 use raftmq_env::net;
 
-/// Answers peers on behalf of one node.
+/// The peer service of a running node.
 #[derive(Clone)]
 pub struct PeerService {
     member: Arc<Member>,
@@ -45,7 +45,7 @@ impl PeerService {
         Self { member }
     }
 
-    /// Whether a Raft message that brings entries may be looked at.
+    /// Checks that a Raft message is addressed to this node and that the node is admitted.
     fn admitted<T>(&self, request: &Request<T>) -> Result<(), Status> {
         self.member.addressee().check(request.metadata())?;
         net::keep_connection(request);
@@ -53,38 +53,38 @@ impl PeerService {
             return Ok(());
         }
         Err(Status::unavailable(format!(
-            "the group has not taken in node {} with the disk it has",
+            "node {} is not admitted to the group with its current volume",
             self.member.config.node_id
         )))
     }
 
-    /// Whether another node of this group may read what is committed.
+    /// Checks that a read request is addressed to this group and that this node is admitted.
     fn may_read<T>(&self, request: &Request<T>) -> Result<(), Status> {
         self.member.addressee().check_group(request.metadata())?;
         net::keep_connection(request);
         match self.member.is_admitted() {
             true => Ok(()),
-            false => Err(Status::unavailable("this node has nothing that is committed")),
+            false => Err(Status::unavailable("this node has no committed entries")),
         }
     }
 
-    /// Whether a Raft message that asks for a vote may be looked at.
+    /// Checks that an election message is addressed to this node and that the node may vote.
     fn may_vote<T>(&self, request: &Request<T>) -> Result<(), Status> {
         self.admitted(request)?;
         if self.member.may_vote() {
             return Ok(());
         }
         Err(Status::unavailable(format!(
-            "node {} does not vote before the group has recognized it",
+            "node {} cannot vote until the group has confirmed its identity",
             self.member.config.node_id
         )))
     }
 
-    /// Whether this node follows the leader with this vote, once Raft has handled everything that it was
-    /// sent before this call.
+    /// Returns whether this node follows the leader with `vote`, after Raft has processed all
+    /// earlier messages.
     async fn follows(&self, vote: types::Vote) -> bool {
         let (sender, answer) = tokio::sync::oneshot::channel();
-        // `Raft::with_raft_state` does the same, and logs an error if the caller has gone.
+        // `Raft::with_raft_state` is equivalent, but logs an error if the caller is dropped.
         let ask = self.member.raft.external_request(move |state| {
             let _ = sender.send(*state.vote_ref() == vote);
         });
@@ -112,7 +112,7 @@ impl Peer for PeerService {
                     Some((request, (incoming, leader)))
                 }
                 Err(status) => {
-                    tracing::warn!(error = status.message(), "refused an append");
+                    tracing::warn!(error = status.message(), "rejected an append");
                     leader.node_id.take();
                     None
                 }
@@ -140,8 +140,8 @@ impl Peer for PeerService {
         );
         let is_heartbeat = request.entries.is_empty();
         let vote = request.vote;
-        // Raft answers once all earlier entries are flushed. A heartbeat does not wait for that: with a
-        // slow disk the leader would lose its lease, although it is followed.
+        // Raft responds only after all earlier entries are flushed. Heartbeats skip that wait,
+        // because a slow follower disk would otherwise cost the leader its lease.
         let result = tokio::select! {
             biased;
             response = self.member.raft.append_entries(request) => {
@@ -189,12 +189,12 @@ impl Peer for PeerService {
         self.may_vote(&request)?;
         if !self.member.may_lead() {
             return Err(Status::unavailable(
-                "this node may have lost the end of its log, or its state differs",
+                "this node cannot lead: its log tail may be lost, or its state has diverged",
             ));
         }
         let message = verified(request.into_inner())?;
         let vote = believable(&self.member, message.from_leader)?;
-        // Most leaders hand over because they are about to stop: the next one lets no other node stop now.
+        // A leader usually transfers because it is about to stop, so approve no other stop now.
         let leader = types::vote_to_wire(&vote).node_id;
         *self.member.stopping.lock() = Some((leader, raftmq_env::time::Instant::now()));
         let request = TransferLeaderRequest::<TypeConfig>::new(
@@ -263,7 +263,7 @@ impl Peer for PeerService {
         request: Request<wire::JoinRequest>,
     ) -> Result<Response<wire::JoinResponse>, Status> {
         let (asked, config) = (request.get_ref(), &self.member.config);
-        // The answer may take until the previous owner of a node id is known to be gone.
+        // Keep the connection: the response may wait until the node id's previous owner is gone.
         if (&asked.cluster, &asked.group) == (&config.cluster, &config.group) {
             net::keep_connection(&request);
         }
@@ -278,8 +278,8 @@ impl Peer for PeerService {
     }
 }
 
-/// The leader whose appends arrive. If they stop without an end, its process is probably dead; Raft may drop their
-/// stream before it sees the error.
+/// A drop guard that detects an append stream that breaks without a clean end, which suggests that
+/// the leader died. Raft may drop the stream before it sees the error.
 struct ConnectedLeader {
     member: Arc<Member>,
     node_id: Option<NodeId>,
@@ -293,13 +293,13 @@ impl Drop for ConnectedLeader {
     }
 }
 
-/// The vote of a message, unless no group can have come to its term.
+/// Decodes the vote of a message, and rejects a term that is implausibly far ahead.
 fn believable(member: &Member, vote: Option<wire::Vote>) -> Result<types::Vote, Status> {
     let vote = vote.unwrap_or_default();
     let known = member.log.vote().map_or(0, |vote| vote.term);
     if vote.term > known.saturating_add(TERM_STEP_MAX) {
-        let text = format!("term {} is not believed after term {known}", vote.term);
-        tracing::warn!(sender = vote.node_id, "refused a message: {text}");
+        let text = format!("term {} is implausibly far ahead of the local term {known}", vote.term);
+        tracing::warn!(sender = vote.node_id, error = %text, "rejected a Raft message");
         return Err(Status::invalid_argument(text));
     }
     Ok(types::vote_from_wire(vote))
@@ -334,12 +334,12 @@ fn decode_entries(frames: Bytes) -> Result<Vec<types::Entry>, Status> {
 
 fn append_answer(result: StreamAppendResult<TypeConfig>) -> wire::AppendResponse {
     let answer = match result {
-        Ok(log_id) => Answer::Flushed(wire::Flushed {
+        Ok(log_id) => Outcome::Flushed(wire::Flushed {
             log_id: log_id.as_ref().map(types::log_id_to_wire),
             partial: false,
         }),
-        Err(StreamAppendError::Conflict(id)) => Answer::Conflict(types::log_id_to_wire(&id)),
-        Err(StreamAppendError::HigherVote(vote)) => Answer::HigherVote(types::vote_to_wire(&vote)),
+        Err(StreamAppendError::Conflict(id)) => Outcome::Conflict(types::log_id_to_wire(&id)),
+        Err(StreamAppendError::HigherVote(vote)) => Outcome::HigherVote(types::vote_to_wire(&vote)),
     };
     wire::AppendResponse { result: Some(answer), crc32c: 0 }.sealed()
 }

@@ -24,12 +24,13 @@ use crate::types;
 use crate::types::TypeConfig;
 use crate::types::Vote;
 
-/// The number of messages that a stream buffers. With the chunk size, it bounds the memory of a transfer.
+/// The number of messages that a stream buffers. With the chunk size, it bounds the memory of a
+/// transfer.
 const CHUNKS_AHEAD: usize = 4;
 
 impl Connection {
-    /// Offers `snapshot` and waits until the follower has fetched and installed it. The snapshot's guard
-    /// ends with this call.
+    /// Offers `snapshot`, and waits until the follower has fetched and installed it. The snapshot's
+    /// guard is released on return.
     pub(super) async fn offer(
         &mut self,
         vote: Vote,
@@ -47,8 +48,8 @@ impl Connection {
             Err(status) => status,
         };
         if status.code() == Code::DataLoss {
-            tracing::error!(%status, "a follower cannot use this snapshot");
-            // If the corruption is on this disk, the state store has it too: they share files.
+            tracing::error!(%status, "a follower rejected the snapshot as corrupt");
+            // If the local snapshot is corrupt, so is the state store, because they share files.
             if let Ok(Err(damage)) = task::spawn_blocking(move || files.check()).await {
                 self.network.damage.send_replace(damage.to_string());
             }
@@ -66,7 +67,7 @@ pub(crate) struct Chunks<T>(mpsc::Sender<Result<T, Status>>);
 
 impl<T> Chunks<T> {
     pub(crate) async fn send(&self, chunk: T) -> io::Result<()> {
-        self.0.send(Ok(chunk)).await.map_err(|_| io::Error::other("the reader has gone"))
+        self.0.send(Ok(chunk)).await.map_err(|_| io::Error::other("the reader disconnected"))
     }
 }
 
@@ -82,7 +83,7 @@ where
             biased;
             () = sender.closed() => (),
             produced = producing => if let Err(error) = produced {
-                // The reader may have gone.
+                // The reader may have disconnected.
                 let _ = sender.send(Err(Status::unavailable(error.to_string()))).await;
             },
         }
@@ -90,7 +91,7 @@ where
     ReceiverStream::new(receiver)
 }
 
-/// Returns a stream with one `message`, which holds the guard of `snapshot` until it is dropped.
+/// Returns a stream that yields `message`, then keeps `snapshot` guarded until it is dropped.
 pub(crate) fn guarding<T: Send + 'static>(snapshot: SnapshotFiles, message: T) -> ChunkStream<T> {
     produce(move |chunks| async move {
         let _guard = snapshot;
@@ -100,7 +101,7 @@ pub(crate) fn guarding<T: Send + 'static>(snapshot: SnapshotFiles, message: T) -
 }
 
 impl Member {
-    /// Returns a file of a snapshot for which the reader holds a guard.
+    /// Streams a file of a snapshot for which the reader holds a guard.
     pub(crate) fn read_snapshot_file(
         &self,
         request: &wire::ReadSnapshotFileRequest,
@@ -108,7 +109,7 @@ impl Member {
         let wire::ReadSnapshotFileRequest { snapshot_id, name } = request;
         let snapshot =
             self.snapshots.guarded(snapshot_id).filter(|snapshot| snapshot.has_file(name));
-        let absent = || Status::not_found(format!("there is no {name} of snapshot {snapshot_id}"));
+        let absent = || Status::not_found(format!("no file {name} in snapshot {snapshot_id}"));
         let snapshot = snapshot.ok_or_else(absent)?;
         let (path, throttle) = (snapshot.path_of(name), self.segments.throttle.clone());
         Ok(produce(move |chunks| async move {

@@ -25,7 +25,7 @@ use crate::objects::Objects;
 use crate::segments::Frames;
 use crate::segments::Throttle;
 
-/// A file with consecutive frames, and the index of its first one.
+/// A segment file or object with consecutive frames. The first field is its first index.
 #[derive(Clone)]
 pub(super) enum Part {
     Segment(u64, PathBuf),
@@ -38,10 +38,11 @@ impl Part {
         *first_index
     }
 
-    /// Returns its intact entries. A missing file has none.
+    /// Returns the intact entries, or none if the file is missing.
     async fn read(&self) -> io::Result<Frames> {
         let read = match self {
-            // A node that found its newest segment corrupt has cut it short, and has kept the whole file.
+            // Crash recovery truncates a corrupt active segment but keeps a full copy, so read
+            // both.
             Self::Segment(_, path) => segment::salvage(path).map(|mut frames| {
                 let next = frames.last().map_or(0, |(last, _)| last.index + 1);
                 let whole = segment::salvage(&path.with_extension(DAMAGED)).unwrap_or_default();
@@ -64,11 +65,11 @@ impl Part {
 /// One copy of the log, which may have gaps.
 pub(super) struct Source {
     parts: VecDeque<Part>,
-    /// The remaining entries of the part that was read last.
+    /// The remaining entries of the most recently read part.
     frames: VecDeque<(Frame, Bytes)>,
-    /// Whether all its entries are committed. The end of a node's log may never have been.
+    /// Whether all entries are committed. A node's log may end with uncommitted entries.
     is_committed: bool,
-    /// Its last intact entry. [`Merge::new`] finds it.
+    /// The last intact entry, set by [`Merge::new`].
     last: Option<LogPosition>,
 }
 
@@ -77,7 +78,7 @@ impl Source {
         Self { parts, frames: VecDeque::new(), is_committed: true, last: None }
     }
 
-    /// Uses the segments in the log `directory`, except those of another node or group.
+    /// Creates a source from the log `directory`, ignoring segments of another node or group.
     pub(super) fn of_directory(directory: &Path) -> io::Result<Self> {
         let parts = inspect::own_files(directory)?
             .into_iter()
@@ -89,7 +90,7 @@ impl Source {
         self.parts.front().map(Part::first_index)
     }
 
-    /// Returns the position of its last intact entry.
+    /// Reads the position of the last intact entry.
     async fn last(&self) -> io::Result<Option<LogPosition>> {
         for part in self.parts.iter().rev() {
             if let Some((last, _)) = part.read().await?.pop() {
@@ -99,15 +100,16 @@ impl Source {
         Ok(None)
     }
 
-    /// Returns whether its next entry belongs to the log that ends in `end_term` and has a later entry of `next_term`. Two
-    /// logs with entries of one leader are the same up to the earlier of these (Raft thesis, section 3.5).
+    /// Returns whether the next entry belongs to the log that ends in `end_term` and has a later
+    /// entry of `next_term`. Two logs with entries of the same term are identical up to the earlier
+    /// of those entries (Log Matching Property, Raft thesis, section 3.5).
     fn agrees_with(&self, next_term: u64, end_term: u64) -> bool {
         self.is_committed
             || self.last.is_some_and(|last| last.term == end_term)
             || self.frames.binary_search_by_key(&next_term, |(frame, _)| frame.term).is_ok()
     }
 
-    /// Drops the entries before `index`, and reads until it has a later one. Returns the bytes read.
+    /// Advances to the first entry at or after `index`. Returns the number of bytes read.
     async fn seek(&mut self, index: u64) -> io::Result<u64> {
         let mut bytes = 0;
         loop {
@@ -126,10 +128,10 @@ impl Source {
 
 /// An iterator over the entries that any source has intact.
 ///
-/// Sources disagree only where one has entries that were never committed. The most up-to-date log decides, as in an
-/// election (Raft thesis, section 3.6.1), and the others fill its gaps.
+/// Sources differ only in uncommitted entries. As in an election, the most up-to-date log wins
+/// (Raft thesis, section 3.6.1), and the other sources fill its gaps.
 pub(super) struct Merge {
-    /// The most up-to-date one comes first.
+    /// The sources, most up-to-date first.
     sources: Vec<Source>,
     next_index: u64,
     throttle: Throttle,
@@ -173,12 +175,12 @@ impl Merge {
     }
 }
 
-/// Writes merged entries as segment files. A missing entry in a segment that has others becomes a placeholder.
+/// Writes merged entries to segment files, filling gaps within a segment with placeholders.
 pub(super) struct LogWriter {
     directory: PathBuf,
     group_id: u64,
     is_dry_run: bool,
-    /// The file that is being written, and the entries of its segment.
+    /// The file being written and the index range of its segment.
     open: Option<(StagedSegment, Range<u64>)>,
 }
 
@@ -187,7 +189,7 @@ impl LogWriter {
         Self { directory, group_id, is_dry_run, open: None }
     }
 
-    /// Appends `entry`, which belongs to the segment with these `entries`.
+    /// Appends `entry` to the segment with the index range `entries`.
     pub(super) fn append(&mut self, entry: (Frame, Bytes), entries: Range<u64>) -> io::Result<()> {
         if self.is_dry_run {
             return Ok(());
@@ -208,7 +210,7 @@ impl LogWriter {
         file.append(&[entry])
     }
 
-    /// Finishes the last file, and deletes those whose first index is not `wanted`.
+    /// Finishes the last file and deletes every file whose first index is not `wanted`.
     pub(super) fn finish(self, wanted: impl Fn(u64) -> bool) -> io::Result<()> {
         self.open.map(|(file, _)| file.finish()).transpose()?;
         let files = segment::files(&self.directory)?.into_iter();
@@ -221,8 +223,7 @@ impl LogWriter {
 mod tests {
     use super::*;
 
-    /// Merges logs that are given as the terms of their entries, and returns the terms of the result. A term of 0
-    /// stands for a corrupt or missing entry.
+    /// Merges logs given as the terms of their entries, where 0 is a corrupt or missing entry.
     async fn merged(logs: &[&[u64]]) -> Vec<u64> {
         let directory = tempfile::tempdir().unwrap();
         let store = Arc::new(Objects::open(directory.path().to_str().unwrap()).unwrap());
@@ -231,7 +232,7 @@ mod tests {
             let frames = terms.iter().zip(0..).map(|(term, index)| {
                 let mut frame =
                     format::encode_frame(*term, index, FrameKind::Normal, b"entry").to_vec();
-                // The bit is in the length, so the next frame has to be searched for.
+                // Corrupt the length field, which forces a search for the next frame.
                 frame[8] ^= u8::from(*term == 0);
                 frame
             });

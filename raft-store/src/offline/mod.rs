@@ -1,5 +1,5 @@
-//! Makes a new broker group from the data of a stopped one. Restore, recovery and the loss of all state
-//! stores use this one path.
+//! Offline recovery: creates a new broker group from the data of a stopped one. It serves backup
+//! restores, disaster recovery and the loss of all state stores.
 //!
 //! ```text
 //!   data directories ─┐    newest readable state ──► apply the later entries ──► snapshot
@@ -7,9 +7,9 @@
 //!   the object store ─┘    each entry from any source that has it intact ──────► segments
 //! ```
 //!
-//! A [`Recovery`] reads its sources and never changes them. It works in the folder `recovery` of the
-//! target directory, and moves the result into place when it is complete. The result is an ordinary
-//! data directory with a new group id, whose snapshot covers the whole log.
+//! A [`Recovery`] never modifies its sources. It works in the `recovery` subdirectory of its
+//! [`Target`], and moves the result out when complete. The result is a normal data directory with a
+//! new group id and a snapshot that covers the whole log.
 
 mod merge;
 mod survivor;
@@ -52,17 +52,16 @@ use crate::state_machine::Shared;
 use crate::types;
 use crate::types::StoredMembership;
 
-/// The folder in the target directory in which a recovery works.
+/// The working subdirectory of the target directory.
 const WORK: &str = "recovery";
-/// Written last in [`WORK`]. It holds the name of the folder that receives the replaced data.
+/// The commit marker in [`WORK`]. It names the directory that receives the replaced data.
 const COMPLETE: &str = "COMPLETE";
-/// What a recovery replaces in the target directory.
+/// The parts of the target directory that a recovery replaces.
 const REPLACED: [&str; 5] = ["log", "state", "snapshots", "incoming", "start-over"];
 
-/// What a recovery needs from the broker, in addition to [`Apply`].
+/// The state machine operations that offline recovery needs in addition to [`Apply`].
 pub trait Recover: Apply {
-    /// Reports that entries which were never applied are missing. The later entries were written for a
-    /// state that had them.
+    /// Signals that unapplied entries are missing, so later entries may refer to absent state.
     fn skip_entries(&mut self);
 
     /// Returns the body of an entry that accepts the loss of `entries`.
@@ -76,42 +75,43 @@ pub trait Recover: Apply {
 #[derive(Default)]
 pub struct Recovery {
     sources: Vec<Source>,
-    /// Directories with the RocksDB files of a state store or a snapshot.
+    /// RocksDB directories of state stores and snapshots.
     states: Vec<PathBuf>,
-    /// The object store, and the id of the group whose folder is read.
+    /// The object store, and the id of the group whose objects are read.
     tier: Option<(Arc<Objects>, u64)>,
     /// The index after the last entry that the sources should have.
     expected_end: u64,
-    /// Entries that were written after this time, in milliseconds since 1970, are left out.
+    /// If set, entries written after this Unix time in milliseconds are omitted.
     pub until_ms: Option<u64>,
-    /// If set, the local segments get this time, so that retention starts again for their messages.
+    /// If set, the Unix time in milliseconds given to unexpired segments to restart their
+    /// retention.
     pub renew_ms: Option<u64>,
-    /// Whether the sources should hold the remote segments too, so that the new group needs no old object.
+    /// Whether the sources also hold the remote segments, so the new group needs no old objects.
     pub is_self_contained: bool,
-    /// If set, no segments are written, and the result only serves as a report.
+    /// Whether to produce only a report, without writing segments.
     pub is_dry_run: bool,
-    /// The limit for reading the sources. 0 means no limit.
+    /// The read rate limit for the sources. 0 means no limit.
     pub bytes_per_second: u64,
-    /// Counts the bytes of entries that have been read, for a progress bar.
+    /// The entry bytes read so far, for progress reporting.
     pub bytes_read: Arc<AtomicU64>,
 }
 
-/// What a recovery found.
+/// The outcome of a recovery.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     /// The id of the new group.
     pub group_id: u64,
-    /// The last entry of the old group.
+    /// The index of the old group's last entry.
     pub last_index: u64,
-    /// The time of its last command, in milliseconds since 1970.
+    /// The Unix time in milliseconds of the old group's last command.
     pub last_written_ms: u64,
     /// Entries that the group needs and that no source has intact.
     pub missing: Vec<Range<u64>>,
-    /// Missing entries that no state had applied. It is unknown what they held.
+    /// Missing entries that no state store had applied, so their contents are unknown.
     pub unapplied: Vec<Range<u64>>,
     /// The messages that were removed because their entries are missing.
     pub losses: Vec<wire::LossRecord>,
-    /// Objects of tiered storage that the new group needs until it has copied them.
+    /// Tiered storage objects that the new group depends on until it has copied them.
     pub objects: Vec<wire::StoredObject>,
 }
 
@@ -122,7 +122,7 @@ impl Report {
     }
 }
 
-/// The directory that receives a new group. No node starts in it while this value lives.
+/// The data directory of the new group, locked so that no node starts in it during recovery.
 pub struct Target {
     directory: PathBuf,
     /// `None` if the directory is also a source, whose [`Survivor`] holds the lock.
@@ -130,14 +130,14 @@ pub struct Target {
 }
 
 impl Target {
-    /// Uses `directory`, which must be empty or missing.
+    /// Locks `directory`, which must be empty or missing, as the target.
     ///
     /// # Errors
-    /// It is not empty, or the disk failed.
+    /// Returns an error if the directory is not empty, is locked, or cannot be written.
     pub fn empty(directory: &Path) -> io::Result<Self> {
         files::create_directory(directory).map_err(|error| files::with_path(directory, error))?;
         for item in fs::read_dir(directory)? {
-            // Each file system has this one.
+            // The root of a freshly formatted volume contains `lost+found`.
             if item?.file_name() != "lost+found" {
                 let text = format!("{} is not empty", directory.display());
                 return Err(io::Error::new(io::ErrorKind::AlreadyExists, text));
@@ -147,10 +147,10 @@ impl Target {
         Self::begin(directory, Some(lock))
     }
 
-    /// Uses the directory of `survivor`. Its old data will be moved into a folder there, unchanged.
+    /// Targets the directory of `survivor`. The commit moves its old data into a subdirectory.
     ///
     /// # Errors
-    /// The disk failed.
+    /// Returns an error if the working directory cannot be created.
     pub fn replacing(survivor: &Survivor) -> io::Result<Self> {
         Self::begin(&survivor.directory, None)
     }
@@ -169,7 +169,7 @@ impl Target {
     /// Stores a file of a backup's snapshot, for [`Recovery::add_backup`].
     ///
     /// # Errors
-    /// The disk failed.
+    /// Returns an error if `snapshot_id` or `name` is not a plain file name, or if the write fails.
     pub fn add_snapshot_file(&self, snapshot_id: &str, name: &str, bytes: &[u8]) -> io::Result<()> {
         let put = SnapshotDirectory::open(self.work().join("snapshots"))?.put_file(
             snapshot_id,
@@ -179,19 +179,19 @@ impl Target {
         put.map_err(|error| files::with_path(&self.directory, error))
     }
 
-    /// Deletes what the recovery has written.
+    /// Deletes everything that the recovery has written.
     ///
     /// # Errors
-    /// The disk failed.
+    /// Returns an error if the working directory cannot be deleted.
     pub fn discard(&self) -> io::Result<()> {
         files::remove_if_there(&self.work())
     }
 
-    /// Moves the new group into place. The file `group-ID` keeps `origin` for operators. Returns the folder
-    /// that holds the replaced data, if there was any.
+    /// Moves the new group into the data directory, and writes `origin` to the file `group-<id>`
+    /// for operators. Returns the directory that holds the replaced data, if there was any.
     ///
     /// # Errors
-    /// The disk failed.
+    /// Returns an error if a write, rename or sync fails.
     pub fn commit(self, report: &Report, origin: &str) -> io::Result<Option<PathBuf>> {
         let id = format!("{:016x}", report.group_id);
         files::write_durably(&self.directory.join(format!("group-{id}")), origin.as_bytes())?;
@@ -205,15 +205,15 @@ impl Target {
     }
 }
 
-/// Moves a complete recovery in the data `directory` into place, if there is one. It can be repeated after a
-/// crash. Returns `false` if the directory holds nothing but an incomplete recovery.
+/// Installs a committed recovery in the data `directory`, if there is one. This is idempotent and
+/// resumes after a crash. Returns `false` if the directory holds only an incomplete recovery.
 pub(crate) fn finish_recovery(directory: &Path) -> io::Result<bool> {
     let work = directory.join(WORK);
     let Ok(replaced) = fs::read_to_string(work.join(COMPLETE)) else {
         return Ok(!fs::exists(&work)? || fs::exists(directory.join("log"))?);
     };
     let replaced = directory.join(replaced);
-    // The new log moves first and the new state last, so each step can tell whether it is done.
+    // The new log moves first and the new state last, so a retry can detect the completed steps.
     if fs::exists(work.join("log"))? {
         for name in REPLACED.into_iter().filter(|name| fs::metadata(directory.join(name)).is_ok()) {
             files::create_directory(&replaced)?;
@@ -236,7 +236,7 @@ impl Recovery {
     /// Adds the log, the state store and the snapshots of a stopped node.
     ///
     /// # Errors
-    /// Its directory cannot be listed.
+    /// Returns an error if its log directory cannot be read or has an unsupported format version.
     pub fn add_survivor(&mut self, survivor: &Survivor) -> io::Result<()> {
         self.sources.push(Source::of_directory(&survivor.directory.join("log"))?);
         let mut states = group_file::live_tables(&survivor.directory.join("state"));
@@ -246,8 +246,8 @@ impl Recovery {
         Ok(())
     }
 
-    /// Adds the log of a backup: the entries and the name of each of its files in `store`, in order. Its
-    /// snapshot is added with [`Target::add_snapshot_file`].
+    /// Adds the log of a backup. `parts` lists the index range and name of each of its files in
+    /// `store`, in order. Add the snapshot with [`Target::add_snapshot_file`].
     pub fn add_backup(&mut self, store: &Arc<Objects>, parts: Vec<(Range<u64>, String)>) {
         self.expected_end = parts.last().map_or(0, |(entries, _)| entries.end);
         let parts = parts
@@ -256,16 +256,17 @@ impl Recovery {
         self.sources.push(Source::committed(parts.collect()));
     }
 
-    /// Adds the objects that the group with this id wrote to `store`. Objects that are older than all other
-    /// sources stay where they are, and are only checked for existence.
+    /// Adds the objects that group `group_id` wrote to `store`. Objects older than all other
+    /// sources are not copied, only checked for existence.
     pub fn add_object_store(&mut self, store: Arc<Objects>, group_id: u64) {
         self.tier = Some((store, group_id));
     }
 
-    /// Merges the sources into `target`. [`Target::commit`] comes next.
+    /// Merges the sources into `target`. Call [`Target::commit`] afterwards to install the result.
     ///
     /// # Errors
-    /// No source has a state or the first entry, a source cannot be reached, or the disk failed.
+    /// Returns an error if no source has a state store or the first entry, if a source is
+    /// unreachable, or if disk I/O fails.
     pub async fn run(mut self, target: &Target, machine: Box<dyn Recover>) -> io::Result<Report> {
         let work = target.work();
         self.states.extend(snapshot::tables_in(&work.join("snapshots")));
@@ -331,8 +332,7 @@ impl Recovery {
         Ok(report)
     }
 
-    /// Copies every available entry that has not expired, and applies those that the state lacks. Returns
-    /// the gaps between them.
+    /// Copies every available unexpired entry, applies the unapplied ones, and returns the gaps.
     async fn replay(
         &mut self,
         replica: &mut Replica<dyn Recover>,
@@ -355,7 +355,8 @@ impl Recovery {
                 break;
             } else if applied_next == 0 && frame.index > 0 {
                 return Err(io::Error::other(format!(
-                    "no source has a readable state store or snapshot, and the log begins at entry {}: add a backup",
+                    "no source has a readable state store or snapshot, and the log starts at \
+                     entry {}; add a backup",
                     frame.index
                 )));
             } else if frame.index > applied_next {
@@ -382,8 +383,9 @@ impl Recovery {
         Ok(gaps)
     }
 
-    /// Makes each remote segment local of which the objects have nothing more to give, so that the new group
-    /// does not depend on them. Returns the `gaps` that are neither expired, nor already lost, nor in an object.
+    /// Marks a remote segment as local if its objects hold no further entries, so that the new
+    /// group does not depend on them. Returns the `gaps` that are not expired, already lost or in
+    /// an object.
     async fn place_segments(
         &self,
         shared: &Shared,
@@ -439,14 +441,14 @@ fn subtract(ranges: Vec<Range<u64>>, other: &Range<u64>) -> Vec<Range<u64>> {
     ranges.into_iter().flat_map(outside).filter(|part| !part.is_empty()).collect()
 }
 
-/// Opens a copy, in `work`, of the most advanced of `states` that can be read in full. Without one, the
-/// state is empty.
+/// Opens a copy in `work` of the most up-to-date fully readable state store among `states`, or an
+/// empty store if there is none.
 fn newest_state(states: &[PathBuf], work: &Path) -> io::Result<Shared> {
     let (best, candidate) = (work.join("state"), work.join("candidate"));
     let mut newest = None;
     for tables in states {
         let open = || {
-            // RocksDB writes to a directory that it opens.
+            // Work on a copy, because RocksDB writes to any directory that it opens.
             snapshot::clone_tables(tables, &candidate.join("1"))?;
             Tables::check(&candidate.join("1"))?;
             io::Result::Ok(Shared::open(&candidate)?.applied().position)
@@ -460,7 +462,7 @@ fn newest_state(states: &[PathBuf], work: &Path) -> io::Result<Shared> {
             Ok(_) => (),
             Err(error) if files::is_full(&error) => return Err(error),
             Err(error) => {
-                tracing::warn!(path = %tables.display(), %error, "ignoring an unreadable state")
+                tracing::warn!(path = %tables.display(), %error, "skipping unreadable state store")
             }
         }
     }
@@ -480,7 +482,7 @@ mod tests {
         assert!(Survivor::read(directory.path(), |_| ()).is_err());
     }
 
-    /// The process is killed after each number of renames.
+    /// Simulates a crash after each rename.
     #[test]
     fn an_interrupted_commit_is_finished_by_the_next_start() {
         let moves = [("", "old"), ("recovery", "")]

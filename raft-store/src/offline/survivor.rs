@@ -1,4 +1,4 @@
-//! The data directory of a stopped node, as a source of a recovery.
+//! The data directory of a stopped node as a source for offline recovery.
 
 use std::io;
 use std::path::Path;
@@ -18,45 +18,47 @@ use crate::group;
 use crate::snapshot;
 use crate::types::NodeId;
 
-/// A node that is down, and what it has of its group. It cannot start while this lives.
+/// A summary of a stopped node's data. It locks the directory, so the node cannot start.
 pub struct Survivor {
-    /// Its data directory.
+    /// The data directory.
     pub directory: PathBuf,
-    /// Its node id; 0 when its group had not taken it in.
+    /// The node id, or 0 if the node had not been admitted to its group.
     pub node_id: NodeId,
-    /// The id of its group.
+    /// The id of the broker group.
     pub group_id: u64,
-    /// Of the names of its cluster and group.
+    /// The hash of the cluster and group names.
     group_hash: Option<u64>,
-    /// The members as it last knew them, with their peer addresses.
+    /// The last known members and their peer addresses.
     pub members: Vec<(NodeId, String)>,
-    /// Its first entry.
+    /// The index of the first entry.
     pub first_index: u64,
-    /// Its last entry. Of two nodes, the one with the later position has more.
+    /// The last entry. A greater position means a more up-to-date log (Raft thesis, section 3.6.1).
     pub last: LogPosition,
     /// The body of the last entry that holds commands.
     pub last_commands: Bytes,
-    /// The size of the bodies of its entries.
+    /// The total size of the entry bodies.
     pub bytes: u64,
-    /// The parts of its log that cannot be read.
+    /// The corrupt or missing parts of the log.
     pub damages: Vec<Damage>,
     _lock: fs::File,
 }
 
 impl Survivor {
-    /// Reads the whole log in the data directory `directory`, and changes nothing. Calls `visit` with each entry.
+    /// Scans the log in the data `directory` and calls `visit` with each entry. It changes nothing,
+    /// except to finish installing an already committed recovery.
     ///
     /// # Errors
-    /// A node is running there, there is no log, or it cannot be read.
+    /// Returns `ResourceBusy` if a node is running in the directory, `NotFound` if there is no log,
+    /// or the I/O error if the log cannot be read.
     pub fn read(directory: &Path, mut visit: impl FnMut(&Inspected)) -> io::Result<Self> {
         let log = directory.join("log");
-        let nothing = || io::Error::new(io::ErrorKind::NotFound, "there is no log of a group");
+        let nothing = || io::Error::new(io::ErrorKind::NotFound, "no commit log found");
         if !fs::exists(&log)? {
-            // The lock would be a file in a directory that has to stay empty for a restore.
+            // Check before locking: a lock file would make the directory non-empty for a restore.
             return Err(nothing());
         }
         let Some(lock) = group::lock(directory)? else {
-            let text = "a node is running there: stop it first";
+            let text = "a node is running in this directory; stop it first";
             return Err(io::Error::new(io::ErrorKind::ResourceBusy, text));
         };
         super::finish_recovery(directory)?;
@@ -78,7 +80,7 @@ impl Survivor {
             }
         })?;
         if identity.is_some_and(|it| !it.is_member) {
-            let what = "its group had not taken this node in yet: it may lack entries".to_owned();
+            let what = "the node was not admitted to its group yet and may lack entries".to_owned();
             damages.push(Damage {
                 path: log.clone(),
                 offset: 0,
@@ -88,7 +90,7 @@ impl Survivor {
             });
         }
         if membership.is_none() {
-            // Retention has deleted the entry with it.
+            // Retention has deleted the last membership entry, so use the snapshot's membership.
             let newest = snapshot::all_in(&directory.join("snapshots")).pop();
             membership = newest.and_then(|it| it.manifest.membership?.membership);
         }
@@ -112,19 +114,19 @@ impl Survivor {
         })
     }
 
-    /// Asks the node at `address`, the peer address of a member. Returns why no new group may be made while it runs;
-    /// `None` if it is no obstacle.
+    /// Probes the peer `address` of a former member. Returns the reason why the node running there
+    /// prevents creating a new group, or `None` if it does not.
     pub async fn objection(&self, address: &str) -> Option<&'static str> {
         let has_name = |status: &wire::NodeStatusResponse| {
             self.group_hash == Some(group::group_hash(&status.cluster, &status.group))
         };
         match group::ask_status(address).await {
-            Ok(status) if status.group_id == self.group_id => Some("runs in this group"),
+            Ok(status) if status.group_id == self.group_id => Some("is running in this group"),
             Ok(status) if status.is_member && has_name(&status) => {
-                Some("is in a group that was made in place of this one already")
+                Some("belongs to a group that has already replaced this group")
             }
             Ok(_) => None,
-            Err(_) => group::connects(address).await.then_some("does not say what it is"),
+            Err(_) => group::connects(address).await.then_some("does not report its status"),
         }
     }
 }

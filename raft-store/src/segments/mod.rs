@@ -1,9 +1,9 @@
-//! Obtains log entries from wherever they are: this node's disk, the object store or a peer.
+//! Fetches log entries from the local disk, the object store or a peer.
 //!
-//! [`Segments::obtain`] is the only way to read an entry that the local files may lack. Consumers,
-//! Raft, repair, catch-up after a snapshot, tiered storage and backups all use it. It returns
-//! consecutive entries or an error, and never skips one. An entry whose loss was accepted comes as a
-//! placeholder, so callers that copy segments need no special case.
+//! [`Segments::obtain`] is the only way to read an entry that may be missing locally. Consumers,
+//! Raft, repair, snapshot catch-up, tiered storage and backups all use it. It returns consecutive
+//! entries or an error, and never skips one. An entry whose loss an operator has accepted is
+//! returned as a placeholder, so callers that copy segments need no special case.
 
 pub(crate) mod object_store;
 mod peers;
@@ -41,22 +41,22 @@ use crate::state_machine::Shared;
 /// The approximate size of one message of a bulk transfer.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 
-/// Consecutive entries, each decoded and as the bytes of its frame.
+/// Consecutive entries, each both decoded and encoded.
 pub(crate) type Frames = Vec<(Frame, Bytes)>;
 
-/// Whether [`Segments::obtain`] may ask other nodes.
+/// Whether [`Segments::obtain`] may send requests to peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Sources {
     All,
-    /// For a request from a peer, which must not be forwarded in a circle.
+    /// Used when serving a peer, so that requests are not forwarded in a loop.
     NoPeers,
 }
 
-/// Why an entry could not be obtained.
+/// An error fetching a log entry.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Unavailable {
-    /// Retention has deleted all entries before this index, in the whole group.
-    #[error("the entries before {before} have expired")]
+    /// Retention has deleted all entries before this index across the broker group.
+    #[error("log entries before index {before} have expired")]
     Expired { before: u64 },
     /// No source that responded has any of the entries up to `until` (exclusive).
     #[error("{cause}")]
@@ -72,13 +72,13 @@ pub(crate) enum Unavailable {
 }
 
 impl Unavailable {
-    /// Returns the error for a reader of the entry at `index`. Only an expired entry is absent: a
-    /// consumer may pass over that one.
+    /// Converts to a `ReadError` for the entry at `index`. Only an expired entry maps to `Absent`,
+    /// which consumers may skip.
     pub(crate) fn into_read_error(self, index: u64) -> ReadError {
         match self {
             Self::Expired { .. } => ReadError::Absent { index },
             Self::Missing { cause: ReadError::Absent { .. }, .. } => {
-                ReadError::Remote(format!("no node that responds has log entry {index}"))
+                ReadError::Remote(format!("no reachable node has log entry {index}"))
             }
             Self::Missing { cause, .. } => cause,
             Self::Unreachable(text) => ReadError::Remote(text),
@@ -86,7 +86,7 @@ impl Unavailable {
     }
 }
 
-/// Where the manifest says that an entry is.
+/// The location of an entry according to the manifest.
 enum Location {
     Expired {
         before: u64,
@@ -96,7 +96,7 @@ enum Location {
         segment_end: u64,
     },
     Remote(wire::StoredObject),
-    /// On the replicas' disks. So are entries that are not applied yet.
+    /// On the replicas' disks. This includes entries that are not applied yet.
     Local,
 }
 
@@ -117,7 +117,7 @@ impl Location {
     }
 }
 
-/// The sources of one node's entries.
+/// Access to all sources of log entries: the local log, peers and the object store.
 pub(crate) struct Segments {
     pub(crate) log: CommitLog,
     pub(crate) peers: Peers,
@@ -125,7 +125,7 @@ pub(crate) struct Segments {
     pub(crate) throttle: Arc<Throttle>,
     /// `None` while a starting node has no state store, and therefore no manifest.
     shared: Option<Arc<Shared>>,
-    /// The directory for the file that a repair is writing.
+    /// The directory in which repairs write replacement files.
     staging: PathBuf,
     repairs: Repairs,
 }
@@ -149,7 +149,7 @@ impl Segments {
         })
     }
 
-    /// Runs `read` with the state store, on a thread that may wait for the disk.
+    /// Runs `read` on the blocking thread pool. Returns `None` if there is no state store.
     async fn with_store<T: Send + 'static>(
         &self,
         read: impl FnOnce(&StateStore) -> T + Send + 'static,
@@ -162,9 +162,9 @@ impl Segments {
         self.shared.as_ref().map_or(0, |shared| shared.applied().next_index())
     }
 
-    /// Returns consecutive entries from the start of `range` on: about `bytes_max`, and at least
-    /// one unless the range is empty or starts after the end of the log. If the local copy is missing
-    /// or corrupt, it schedules a repair and does not wait for it.
+    /// Returns consecutive entries from the start of `range`, up to about `bytes_max`. The result
+    /// is empty only if the range is empty or starts past the end of the log. A missing or corrupt
+    /// local copy is repaired in the background.
     pub(crate) async fn obtain(
         &self,
         range: Range<u64>,
@@ -203,7 +203,7 @@ impl Segments {
                 return Err(Unavailable::Unreachable(text));
             }
         };
-        // Peers keep their files until they have seen the objects.
+        // Fall back to peers, which keep their files until they have verified the objects.
         let cause = ReadError::Remote(text);
         let obtained = self.ask_peers(index..end, sources, until.min(end), cause).await;
         if sources == Sources::All && obtained.is_err() {
@@ -212,7 +212,8 @@ impl Segments {
         obtained
     }
 
-    /// Asks one peer after the other. This node lacks the entries before `until`, because of `cause`.
+    /// Requests `range` from each peer in order. `cause` is the reason why the entries before
+    /// `until` are unavailable locally.
     async fn ask_peers(
         &self,
         range: Range<u64>,
@@ -243,13 +244,13 @@ impl Segments {
                     silent.remove(&node_id);
                 }
                 Err(error) => {
-                    tracing::debug!(node_id, address, index, %error, "a peer supplied no entries")
+                    tracing::debug!(node_id, address, index, %error, "failed to read from peer")
                 }
             }
         }
         if peer_count > 0 && silent.len() == peer_count {
             let text = format!(
-                "log entry {index} cannot be read here ({cause}), and no other node responds"
+                "failed to read log entry {index} locally ({cause}), and no peer is reachable"
             );
             return Err(Unavailable::Unreachable(text));
         }
@@ -260,8 +261,9 @@ impl Segments {
         })
     }
 
-    /// Returns an entry of this log after the unapplied one at `index`. A peer that has the same entry
-    /// has the same log before it (Raft thesis, section 3.5), even if it does not know it as committed.
+    /// Returns a local entry that follows `index`, unless `index` is applied. By the Log Matching
+    /// Property (Raft thesis, section 3.5), a peer with that entry has the same preceding entries
+    /// and can serve them without knowing that they are committed.
     async fn following(&self, index: u64) -> Option<wire::LogId> {
         if index < self.applied_next() {
             return None;
@@ -272,8 +274,8 @@ impl Segments {
         task::spawn_blocking(read).await.ok()?.map(wire::LogId::from)
     }
 
-    /// Responds to a peer's request for entries. This node knows that those before `committed_next`
-    /// are committed.
+    /// Handles a peer's request for entries. Entries before `committed_next` are known to be
+    /// committed.
     pub(crate) async fn serve(
         &self,
         request: wire::ReadLogRequest,
@@ -298,7 +300,7 @@ impl Segments {
             Err(Unavailable::Missing { until, .. }) => return Ok(empty_chunk(until)),
             Err(Unavailable::Unreachable(text)) => return Err(io::Error::other(text)),
         };
-        // A peer that has not applied the loss yet must not take a placeholder for the entry.
+        // Omit placeholders: a peer that has not applied the loss would mistake them for entries.
         if let Some(lost) = frames.iter().position(|(it, _)| it.kind == FrameKind::Placeholder) {
             let until = frames[lost].0.index + 1;
             frames.truncate(lost);
@@ -312,7 +314,7 @@ impl Segments {
         })
     }
 
-    /// Returns `frames` as a message, once the rate limit allows it.
+    /// Waits for the rate limit and packs `frames` into a `LogChunk`.
     pub(crate) async fn chunk_of(&self, frames: &[(Frame, Bytes)]) -> wire::LogChunk {
         let first_index = frames.first().map_or(0, |(frame, _)| frame.index);
         let frames = Bytes::from(concat(frames));
@@ -321,7 +323,7 @@ impl Segments {
     }
 }
 
-/// Returns the bytes of `frames`, back to back.
+/// Concatenates the encoded frames.
 pub(crate) fn concat(frames: &[(Frame, Bytes)]) -> Vec<u8> {
     Vec::from_iter(frames.iter().map(|(_, raw)| &raw[..])).concat()
 }
@@ -330,21 +332,21 @@ fn empty_chunk(first_index: u64) -> wire::LogChunk {
     wire::LogChunk { first_index, ..Default::default() }
 }
 
-/// Returns the message that tells that the entries before `first_index` have expired.
+/// Returns a response indicating that the entries before `first_index` have expired.
 pub(crate) fn expired_chunk(first_index: u64) -> wire::LogChunk {
     wire::LogChunk { expired: true, ..empty_chunk(first_index) }
 }
 
-/// Checks the frames in a response to a request for the entries from `index` on.
+/// Decodes the frames of `chunk` and verifies that they are consecutive from `index`.
 fn decode_chunk(chunk: &wire::LogChunk, index: u64) -> io::Result<Frames> {
     let frames = format::decode_frames(chunk.frames.clone()).map_err(io::Error::other)?;
     match frames.iter().zip(index..).all(|((frame, _), expected)| frame.index == expected) {
         true => Ok(frames),
-        false => Err(io::Error::other(format!("the entries are not consecutive from {index} on"))),
+        false => Err(io::Error::other(format!("entries are not consecutive from index {index}"))),
     }
 }
 
-/// Returns the next index that the local files may have, after `error` at `index`.
+/// Returns the next index that may be readable locally after `error` occurred at `index`.
 fn local_gap_end(log: &CommitLog, index: u64, error: &ReadError) -> u64 {
     use format::FrameError::{Foreign, Missing, Unreadable};
     match error {
@@ -357,7 +359,7 @@ fn local_gap_end(log: &CommitLog, index: u64, error: &ReadError) -> u64 {
     }
 }
 
-/// Returns the consecutive frames from the start of `range` on, up to about `bytes_max`.
+/// Returns the consecutive frames from the start of `range`, up to about `bytes_max`.
 fn first_of(frames: &[(Frame, Bytes)], range: Range<u64>, bytes_max: usize) -> Frames {
     let rest = &frames[frames.partition_point(|(frame, _)| frame.index < range.start)..];
     let mut bytes = 0;

@@ -1,7 +1,7 @@
-//! The object store of tiered storage, and a cache of the objects that were read from it.
+//! Access to tiered storage, with an LRU cache of downloaded objects.
 //!
-//! An object holds consecutive frames of one segment. All readers of an object share one request.
-//! When a reader moves from one object to the next, the following objects are prefetched.
+//! An object holds consecutive frames of one segment. Concurrent readers of an object share one
+//! request, and sequential reads trigger prefetching.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,39 +26,40 @@ use crate::objects::Objects;
 use crate::objects::name_of;
 use crate::state_machine::Shared;
 
-/// An object ends with the entry that makes it this large. Reading one message fetches a whole object.
+/// The target size of an object, exceeded by its last entry. Any read downloads a whole object.
 pub(crate) const OBJECT_BYTES: usize = 4 << 20;
-/// The number of objects that are prefetched.
+/// The maximum number of objects to prefetch.
 const AHEAD_MAX: usize = 8;
-/// The number of concurrent requests to the store. Each has a thread that may block.
+/// The maximum number of concurrent requests to the store. Each occupies a thread.
 const REQUESTS_MAX: usize = 16;
-/// The timeout of a check whether an object exists.
+/// The timeout for checking that an object exists.
 const FIND_TIMEOUT: Duration = Duration::from_secs(5);
-/// A failed read of an object is retried this long after it began.
+/// The minimum time from the start of a failed download to its retry.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// How long a failure is reported if the operation is not retried.
+/// The time for which a failure is reported if the operation is not retried.
 const FAILURE_KEPT: Duration = Duration::from_secs(600);
 pub(crate) const NOT_NAMED: &str =
-    "old messages lie in an object store, and tier_to does not name it";
+    "older messages are in an object store, but tier_to is not set";
 
-/// The intact frames of an object, for all who wait for them.
+/// A shared download that yields the intact frames of an object.
 type Fetch = futures::future::Shared<BoxFuture<'static, Result<Arc<Frames>, ReadFailure>>>;
 
-/// Why an entry could not be read from its object.
+/// An error reading an entry from its object.
 #[derive(Clone, Debug)]
 pub(crate) enum ReadFailure {
     /// The object does not exist, or the entries before `until` are corrupt in it.
     Missing { until: u64, text: String },
-    /// The store returned an error, or did not respond.
+    /// The store returned an error or timed out.
     Unreachable(String),
 }
 
-/// A kind of request. A store that can be read may still be full, or reject this user's writes.
+/// A request type. Failures are tracked per type, because a readable store may be full or
+/// read-only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Operation {
     Read,
     Write,
-    /// Reading back what was written.
+    /// Reading an object back to verify a write.
     Check,
     Find,
     Delete,
@@ -76,27 +77,27 @@ impl Operation {
     }
 }
 
-/// The object store, and what was fetched from it.
+/// The tiered storage client, with its cache and request limits.
 pub(crate) struct ObjectStore {
-    /// `None` if the configuration names no store.
+    /// `None` if no object store is configured.
     objects: Option<Arc<Objects>>,
     pub(super) throttle: Arc<Throttle>,
     cache_bytes_max: u64,
-    /// By group id and first index.
+    /// Downloads, keyed by group id and first index.
     cache: Mutex<LruCache<(u64, u64), Cached>>,
-    /// Objects that a listing found, by the index after their last entry. A node whose state store is
-    /// older than its files needs them before its manifest names them.
+    /// Listed objects, keyed by the index after their last entry. A node whose state store is older
+    /// than its log needs them before they appear in its manifest.
     discovered: Mutex<BTreeMap<u64, StoredObject>>,
     requests: Arc<Semaphore>,
-    /// When and how the last request of each kind failed, if it did.
+    /// The time and error of the last request of each type, if it failed.
     failures: Mutex<BTreeMap<Operation, (Instant, String)>>,
 }
 
-/// An object that is in memory, or on its way.
+/// A cached or in-flight download.
 struct Cached {
     object: StoredObject,
     begun: Instant,
-    /// Whether a reader has asked for it. Otherwise it was only prefetched.
+    /// Whether a reader has requested the object, as opposed to only prefetching it.
     is_read: bool,
     frames: Fetch,
 }
@@ -111,7 +112,7 @@ impl Cached {
 }
 
 impl ObjectStore {
-    /// Uses the store at `place`; see [`Objects::open`]. It sends no request.
+    /// Creates a client for the store at `place` without sending a request; see [`Objects::open`].
     pub(crate) fn new(
         place: Option<&str>,
         cache_bytes_max: u64,
@@ -128,12 +129,12 @@ impl ObjectStore {
         })
     }
 
-    /// Returns the bytes of the cached objects, including those on their way.
+    /// Returns the size of the cached objects, including downloads in flight.
     pub(crate) fn cached_bytes(&self) -> u64 {
         self.cache.lock().iter().map(|(_, cached)| cached.object.bytes).sum()
     }
 
-    /// Returns the most recent failure of these operations.
+    /// Returns the most recent failure among the operations that match `is_meant`.
     pub(crate) fn failure(&self, is_meant: impl Fn(Operation) -> bool) -> Option<String> {
         let failures = self.failures.lock();
         let meant = failures.iter().filter(|(operation, _)| is_meant(**operation));
@@ -141,8 +142,8 @@ impl ObjectStore {
         recent.max_by_key(|(at, _)| *at).map(|(_, text)| text.clone())
     }
 
-    /// Returns the intact frames of `object`, which include the one at `index`. The manifest in
-    /// `shared` tells what to prefetch.
+    /// Returns the intact frames of `object`, or an error if `index` is not among them. The
+    /// manifest in `shared` determines which objects to prefetch.
     pub(super) async fn read(
         self: &Arc<Self>,
         object: StoredObject,
@@ -170,8 +171,8 @@ impl ObjectStore {
         }
     }
 
-    /// Objects that nobody has read yet may fill half of the cache. Otherwise readers in different
-    /// places would evict what the others are about to read.
+    /// Prefetches while unread objects fill at most half of the cache, so that readers at different
+    /// positions do not evict each other's prefetched objects.
     fn prefetch(self: &Arc<Self>, objects: Vec<StoredObject>) {
         for object in objects {
             let unread = |cached: &Cached| if cached.is_read { 0 } else { cached.object.bytes };
@@ -183,8 +184,8 @@ impl ObjectStore {
         }
     }
 
-    /// Starts to read `object` unless it is cached. Also returns whether a reader has just come to it
-    /// from the previous object.
+    /// Starts downloading `object` unless it is cached. Also returns whether the access is
+    /// sequential: the first read of an object whose predecessor was read.
     fn fetch(self: &Arc<Self>, object: StoredObject, is_read: bool) -> (Fetch, bool) {
         let (mut cache, key) = (self.cache.lock(), (object.group_id, object.first_index));
         let (frames, is_first) =
@@ -196,7 +197,7 @@ impl ObjectStore {
                 }
                 None => {
                     let frames = self.clone().download(object).boxed().shared();
-                    // The request continues even if no reader waits for it.
+                    // Spawn the download so that it progresses even if no reader awaits it.
                     task::spawn(frames.clone());
                     cache.put(
                         key,
@@ -216,7 +217,7 @@ impl ObjectStore {
     async fn download(self: Arc<Self>, object: StoredObject) -> Result<Arc<Frames>, ReadFailure> {
         let name = name_of(&object);
         let read = move |objects: Arc<Objects>| async move {
-            // Only an operator can bring an object back, and needs its name for that.
+            // Include the name, which an operator needs to restore the object.
             let named = |error: io::Error| io::Error::new(error.kind(), format!("{name}: {error}"));
             let bytes = objects.read(&name).await.map_err(named)?;
             Ok((bytes.len() as u64, format::salvage(&bytes.into(), object.first_index)))
@@ -234,7 +235,7 @@ impl ObjectStore {
         Ok(Arc::new(frames))
     }
 
-    /// Writes `content` as `object`. [`Self::check`] comes next.
+    /// Uploads `content` as `object`. The caller must then verify it with [`Self::check`].
     pub(crate) async fn write(
         &self,
         object: StoredObject,
@@ -247,7 +248,7 @@ impl ObjectStore {
         self.request(Operation::Write, write).await
     }
 
-    /// Reads `object` back, because it will be the only copy.
+    /// Reads `object` back and compares it with `content`, because it will become the only copy.
     pub(crate) async fn check(
         &self,
         object: StoredObject,
@@ -257,7 +258,7 @@ impl ObjectStore {
         let check = move |objects: Arc<Objects>| async move {
             match objects.read(&name).await? == content {
                 true => Ok(()),
-                false => Err(io::Error::other(format!("{name} is not as it was written"))),
+                false => Err(io::Error::other(format!("{name} differs from the uploaded data"))),
             }
         };
         self.request(Operation::Check, check).await?;
@@ -272,15 +273,15 @@ impl ObjectStore {
         self.request(Operation::Delete, delete).await
     }
 
-    /// Checks that this node sees `object` in its full length.
+    /// Checks that `object` is visible to this node and has the expected size.
     pub(crate) async fn find(&self, object: StoredObject) -> io::Result<()> {
         let (name, bytes) = (name_of(&object), object.bytes);
         let find = move |objects: Arc<Objects>| async move {
             match objects.has(&name, bytes).await? {
                 true => Ok(()),
                 false => Err(io::Error::other(format!(
-                    "this node does not see {name} with {bytes} bytes: mount the place, or bring the object back \
-                     (docs/tiered-storage.md)"
+                    "this node does not see {name} with {bytes} bytes; mount the object store or \
+                     restore the object (docs/tiered-storage.md)"
                 ))),
             }
         };
@@ -288,16 +289,16 @@ impl ObjectStore {
         found.unwrap_or_else(|_| self.record(Operation::Find, Err(io::Error::other(self.slow()))))
     }
 
-    /// Lists the objects of a group; their sizes are unknown. A failure is not reported as trouble,
-    /// because messages come and go without the permission to list objects.
+    /// Lists the objects of a group, without their sizes. Failures are not reported in the node
+    /// status, because tiering works without the list permission.
     pub(crate) async fn list(&self, group_id: u64) -> io::Result<Vec<StoredObject>> {
         let Some(objects) = self.objects.clone() else { return Ok(Vec::new()) };
         let listed = objects.clone();
         self.run(&objects, async move { listed.list(group_id).await }).await
     }
 
-    /// Makes the objects of a group from `index` on available without a manifest. Returns the first
-    /// index from there on that none of them holds.
+    /// Makes a group's objects from `index` on readable without a manifest. Returns the first index
+    /// from there that no object holds.
     pub(crate) async fn discover(&self, group_id: u64, mut index: u64) -> io::Result<u64> {
         for object in self.list(group_id).await? {
             if (object.first_index..object.next_index).contains(&index) {
@@ -330,7 +331,7 @@ impl ObjectStore {
             Some(objects) => self.run(&objects, work(objects.clone())).await.map_err(|error| {
                 let (place, done) = (self.place(), operation.participle());
                 let text =
-                    format!("old messages lie in {place}, and could not be {done} there: {error}");
+                    format!("older messages could not be {done} in object store {place}: {error}");
                 io::Error::new(error.kind(), text)
             }),
             None => Err(io::Error::other(NOT_NAMED)),
@@ -350,12 +351,12 @@ impl ObjectStore {
         result
     }
 
-    /// Forgets the failed reads, after an operator has accepted their loss.
+    /// Clears the read failure after an operator has accepted the loss.
     pub(crate) fn forget_read_failure(&self) {
         self.failures.lock().remove(&Operation::Read);
     }
 
-    /// Runs `work` on a thread that serves no clients: as long as there is progress, and as one of a limited number.
+    /// Runs `work` on a transfer thread, within the concurrency limit. Fails if progress stalls.
     async fn run<T: Send + 'static>(
         &self,
         objects: &Objects,
@@ -365,7 +366,7 @@ impl ObjectStore {
         let running = async move {
             let permit = requests.acquire_owned().await.map_err(io::Error::other)?;
             let work = async move {
-                // Until the thread is free, and not only until nobody waits for it.
+                // Hold the permit until the thread is free, even if the caller has cancelled.
                 let _permit = permit;
                 work.await
             };
@@ -375,7 +376,7 @@ impl ObjectStore {
     }
 
     pub(crate) fn slow(&self) -> String {
-        format!("old messages lie in {}, which takes long to answer", self.place())
+        format!("older messages are in {}, which is slow to respond", self.place())
     }
 
     fn place(&self) -> &str {
@@ -410,7 +411,7 @@ mod tests {
         Arc::new(ObjectStore::new(place.to_str(), cache_bytes_max, throttle).unwrap())
     }
 
-    /// Returns the object that holds the entry at `index`. Each one has two entries.
+    /// Returns the object that holds `index`. Every test object has two entries.
     fn object(index: u64) -> StoredObject {
         let first_index = index / 2 * 2;
         StoredObject {
@@ -446,10 +447,10 @@ mod tests {
         read(10).await;
         assert_eq!(count(), 1, "no reader is sequential yet");
         assert_eq!(read(13).await.len(), 2);
-        assert_eq!(count(), 2 + 6, "half of the limit is prefetched");
+        assert_eq!(count(), 2 + 6, "prefetching fills half of the cache");
         read(30).await;
         read(32).await;
-        assert_eq!(count(), 8 + 2, "another reader evicts nothing that the first one needs");
+        assert_eq!(count(), 8 + 2, "a second reader must not evict prefetched objects");
         for index in 0..OBJECTS * 2 {
             read(index).await;
         }
@@ -466,12 +467,12 @@ mod tests {
         assert!(matches!(read(0).await, Err(ReadFailure::Missing { until: 1, .. })));
         assert_eq!(read(1).await.unwrap()[0].0.index, 1);
         let Err(ReadFailure::Missing { until: 4, text }) = read(2).await else {
-            panic!("it exists")
+            panic!("the object must be missing")
         };
         assert!(text.contains(&name_of(&object(2))), "{text}");
     }
 
-    /// Otherwise messages would wait for the store on a full disk, and sends would be rejected.
+    /// Otherwise a full disk would wait for uploads that keep failing, and sends would be rejected.
     #[tokio::test]
     async fn a_successful_read_does_not_hide_a_failed_write() {
         let directory = tempfile::tempdir().unwrap();

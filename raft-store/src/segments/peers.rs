@@ -1,4 +1,4 @@
-//! The other nodes of the group, as sources of entries and snapshot files.
+//! Clients for fetching log entries and snapshot files from the other nodes of the broker group.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,15 +24,15 @@ use crate::network::RaftClient;
 use crate::state_machine::Shared;
 use crate::types::NodeId;
 
-/// The timeout for the next chunk from a peer, in addition to the time that the rate limit takes.
+/// The timeout for the next chunk from a peer, excluding the delay caused by the rate limit.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How far this node is with a snapshot or with the segments that it lacks.
+/// The progress of fetching a snapshot or missing segments.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
-    /// The bytes that have arrived.
+    /// The bytes received so far.
     pub(crate) bytes: AtomicU64,
-    /// The approximate total. 0 while the node fetches nothing.
+    /// The approximate total, or 0 if no transfer is in progress.
     pub(crate) total_bytes: AtomicU64,
 }
 
@@ -43,7 +43,7 @@ impl Progress {
     }
 }
 
-/// The other nodes, as far as this one knows them. It works before Raft has started.
+/// The known peers and their connections. It is usable before Raft has started.
 pub(crate) struct Peers {
     log: CommitLog,
     node_id: NodeId,
@@ -51,9 +51,9 @@ pub(crate) struct Peers {
     directory: PathBuf,
     shared: Option<Arc<Shared>>,
     throttle: Arc<Throttle>,
-    /// Connections by group id and address.
+    /// Connections, keyed by group id and address.
     clients: Mutex<BTreeMap<(u64, String), RaftClient>>,
-    /// The address that supplied the last entries. It is asked first, so a dead node delays one read.
+    /// The address to try first, normally the last successful one, so a dead node delays one read.
     preferred: Mutex<String>,
     pub(crate) progress: Progress,
 }
@@ -71,8 +71,8 @@ impl Peers {
         Self { log, node_id, configured, directory, shared, throttle, clients, preferred, progress }
     }
 
-    /// Returns the id and the addresses of each other member. A node can have moved, so it has both
-    /// its recorded and its configured address. Without a state store, the founders are the members.
+    /// Returns the id and address of each peer. A node that moved is listed with both its recorded
+    /// and its configured address. Without a state store, the initial members are used.
     pub(crate) fn all(&self) -> Vec<(NodeId, String)> {
         let recorded = self.shared.as_ref().and_then(|shared| shared.store.membership().ok());
         let recorded = recorded.unwrap_or_default();
@@ -89,15 +89,15 @@ impl Peers {
         peers
     }
 
-    /// Returns a client for whichever node of this group is at `address`.
+    /// Returns a client that accepts any node of this group at `address`.
     pub(crate) fn client(&self, address: &str) -> RaftClient {
         let group_id = self.log.identity().group_id;
         let connect = || network::client(Addressee::any_of(group_id), address);
         self.clients.lock().entry((group_id, address.to_owned())).or_insert_with(connect).clone()
     }
 
-    /// Waits for the response of another node, or for its next chunk. A node whose disk hangs sends
-    /// none, and another one may have the same data.
+    /// Awaits a peer's response or next chunk with a timeout, so that the caller can try another
+    /// peer if this peer's disk hangs.
     pub(crate) async fn response<T>(
         &self,
         next: impl Future<Output = Result<T, Status>>,
@@ -105,7 +105,7 @@ impl Peers {
         let timeout = CHUNK_TIMEOUT + self.throttle.duration_of(PEER_MESSAGE_BYTES_MAX as u64);
         match tokio::time::timeout(timeout, next).await {
             Ok(response) => response.map_err(io::Error::other),
-            Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "the node does not respond")),
+            Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "peer request timed out")),
         }
     }
 
@@ -115,7 +115,7 @@ impl Peers {
         address: &str,
         request: wire::ReadLogRequest,
     ) -> io::Result<wire::LogChunk> {
-        // Another node is asked first next time, even if the caller gives up before the response.
+        // Prefer another peer up front, in case the caller cancels before the response arrives.
         let others = self.all().into_iter().map(|(_, other)| other);
         *self.preferred.lock() = others.rev().find(|other| other != address).unwrap_or_default();
         let chunk = self.response(self.client(address).read_log(request)).await?.into_inner();
@@ -125,10 +125,8 @@ impl Peers {
         Ok(chunk)
     }
 
-    /// Counts fetched bytes before they are written.
-    ///
-    /// # Errors
-    /// The disk is nearly full. Fetched data must leave room for votes and new entries.
+    /// Accounts for fetched bytes before they are written. Fails with `StorageFull` if they would
+    /// not leave enough free space for votes and new entries.
     pub(crate) fn reserve(&self, bytes: usize) -> io::Result<()> {
         if !has_room_for(bytes as u64, fs::space(&self.directory)?) {
             return Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is nearly full"));

@@ -1,9 +1,9 @@
-//! Makes this node's files match the manifest, and looks for corruption before a reader finds it.
+//! Background repair and scrubbing, which keep the local segments consistent with the manifest.
 //!
-//! One task replaces each file that is missing, incomplete or corrupt with what
-//! [`Segments::obtain`] returns. It does not matter why: a disk fault, a deleted file, or the gap
-//! that the installation of a snapshot leaves. An entry that no source has becomes a placeholder,
-//! and the task retries it until it appears or an operator accepts the loss.
+//! One task rebuilds each missing, incomplete or corrupt file from [`Segments::obtain`], whether
+//! the cause is a disk fault, a deleted file or the gap left by installing a snapshot. An entry
+//! that no source has becomes a placeholder and is retried until it appears or an operator accepts
+//! the loss.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -34,23 +34,22 @@ use crate::commit_log::format::FrameKind;
 use crate::files::remove_if_there;
 use crate::manifest::State;
 
-/// The backoff after a failed repair starts here, and doubles up to the maximum.
+/// The initial backoff after a failed repair. It doubles up to `BACKOFF_MAX`.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
-/// Readers schedule no more repairs than this. They find the remaining entries again later.
+/// The maximum number of repairs that readers can queue. Later reads rediscover the rest.
 const SCHEDULED_MAX: usize = 1024;
-/// The bounds of the pause between two reads of a scrub. The log can grow a hundredfold while one
-/// segment is read.
+/// The bounds of the pause between scrub reads. They are needed because the log can grow a
+/// hundredfold while one segment is read.
 const SCRUB_PAUSE_MIN: Duration = Duration::from_millis(100);
 const SCRUB_PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// The work of the repair task.
+/// The work queue of the repair task.
 #[derive(Default)]
 pub(super) struct Repairs {
-    /// By the index of an entry that could not be read.
+    /// Repairs, keyed by the index of an unreadable entry.
     pending: Mutex<BTreeMap<u64, Repair>>,
-    /// How often a comparison of the files with the manifest was requested, and how many of these
-    /// requests have been served.
+    /// The numbers of requested and completed comparisons of the files with the manifest.
     surveys_requested: AtomicU64,
     surveys_done: AtomicU64,
     wake: Notify,
@@ -58,15 +57,15 @@ pub(super) struct Repairs {
 
 #[derive(Clone, Default)]
 struct Repair {
-    /// The last failed attempt, and the backoff after it.
+    /// The time of the last failed attempt, and the backoff after it.
     failed: Option<(Instant, Duration)>,
-    /// Why the last attempt did not finish. Empty if it did.
+    /// The error that aborted the last attempt, or empty if it finished.
     error: String,
-    /// What the last finished attempt could not obtain.
+    /// The entries that the last finished attempt could not fetch.
     missing: Vec<Missing>,
 }
 
-/// Entries that no source supplied.
+/// A range of entries that no source returned.
 #[derive(Clone, Debug)]
 struct Missing {
     entries: Range<u64>,
@@ -103,60 +102,60 @@ impl Repairs {
 }
 
 impl Segments {
-    /// Makes the repair task compare all files with the manifest, and retry every repair now.
+    /// Wakes the repair task to compare all files with the manifest and retry every repair.
     pub(crate) fn request_survey(&self) {
         self.repairs.surveys_requested.fetch_add(1, Ordering::AcqRel);
         self.repairs.wake.notify_one();
     }
 
-    /// Returns whether this node may still get entries that its disk should hold. Entries that no
-    /// responding peer has count only for about a minute, so that a dead node can be replaced.
+    /// Returns whether missing entries may still arrive. Entries that no reachable peer has count
+    /// only for about a minute, so that a dead node can be replaced.
     pub(crate) fn is_fetching(&self) -> bool {
         let Repairs { surveys_requested, surveys_done, pending, .. } = &self.repairs;
         surveys_done.load(Ordering::Acquire) < surveys_requested.load(Ordering::Acquire)
             || pending.lock().values().any(Repair::may_succeed)
     }
 
-    /// Returns whether this node's files hold every local segment, as far as it knows.
+    /// Returns whether no local segment is known to be missing or corrupt.
     pub(crate) fn is_complete(&self) -> bool {
         !self.is_fetching() && self.repairs.pending.lock().is_empty()
     }
 
-    /// Returns the entries that, at the last attempt, no member and no object had.
+    /// Returns the entries that every peer and the object store lacked at the last attempt.
     pub(crate) fn unavailable(&self) -> Vec<Range<u64>> {
         let pending = self.repairs.pending.lock();
         let missing = pending.values().flat_map(|repair| &repair.missing);
         missing.filter(|it| it.is_confirmed).map(|it| it.entries.clone()).collect()
     }
 
-    /// Returns the index after the last entry that no responding source had.
+    /// Returns the index after the last entry that no reachable source had.
     pub(crate) fn missing_end(&self) -> u64 {
         let pending = self.repairs.pending.lock();
         pending.values().filter_map(|it| Some(it.missing.last()?.entries.end)).max().unwrap_or(0)
     }
 
-    /// Makes the repair task find out whether any source has the entry at `index`.
+    /// Schedules a repair, which determines whether any source has the entry at `index`.
     pub(crate) fn request_repair(&self, index: u64) {
         self.repairs.schedule(index);
     }
 
-    /// Describes the repairs that have failed, for operators.
+    /// Describes failed repairs for the node status.
     pub(crate) fn trouble(&self) -> Option<String> {
         let unavailable = self.unavailable();
         if let Some(first) = unavailable.first() {
             let count: u64 = unavailable.iter().map(|it| it.end - it.start).sum();
             return Some(format!(
-                "{count} log entries, the first at index {}, are damaged or missing on every node and \
-                 in the object store: see `raftmq cluster losses`",
+                "{count} log entries, the first at index {}, are corrupt or missing on every node \
+                 and in the object store; see `raftmq cluster losses`",
                 first.start
             ));
         }
         let pending = self.repairs.pending.lock();
         let (index, repair) = pending.iter().find(|(_, repair)| repair.failed.is_some())?;
         let error =
-            if repair.error.is_empty() { "no node that responds has it" } else { &repair.error };
+            if repair.error.is_empty() { "no reachable node has it" } else { &repair.error };
         Some(format!(
-            "log entry {index} is damaged or missing here, and is not repaired yet: {error}"
+            "log entry {index} is corrupt or missing on this node and not repaired yet: {error}"
         ))
     }
 
@@ -185,8 +184,8 @@ impl Segments {
         }
     }
 
-    /// Makes one attempt at the file or object that should hold the entry at `index`. Returns the
-    /// entries that the attempt covered, and those among them that no source had.
+    /// Attempts to repair the file, or verify the object, that should hold `index`. Returns the
+    /// range covered and the entries in it that no source had.
     async fn repair(&self, index: u64) -> io::Result<(Range<u64>, Vec<Missing>)> {
         let locate =
             move |store: &_| (Location::of(store, index), store.manifest().range_of(index));
@@ -210,12 +209,12 @@ impl Segments {
         };
         let file = self.log.prepare_replacement(index).await?;
         let entries = file.start.max(segment.start)..file.end.min(segment.end);
-        // Only committed entries are the same on all nodes. Raft obtains the others meanwhile.
+        // Only committed entries match on all nodes. Raft fetches the others as it needs them.
         if !entries.contains(&index) || entries.end > self.applied_next() {
-            return Err(io::Error::other("its file has entries that are not applied yet"));
+            return Err(io::Error::other("the segment has entries that are not applied yet"));
         }
         let missing = self.replace(entries.clone(), segment.end).await;
-        // What is left there takes room that new entries may need.
+        // Free the disk space of leftover staging files, which new entries may need.
         let staging = self.staging.clone();
         task::spawn_blocking(move || remove_if_there(&staging)).await??;
         let is_corrupt = matches!(error, ReadError::Corrupt { error, .. } if !matches!(error, FrameError::Missing { .. }));
@@ -226,7 +225,7 @@ impl Segments {
         Ok((entries, missing?))
     }
 
-    /// Writes a new file with `entries`, and puts it into the log if it has more than the old one.
+    /// Rebuilds the file for `entries`, and installs it if it is complete or gained entries.
     async fn replace(&self, entries: Range<u64>, segment_end: u64) -> io::Result<Vec<Missing>> {
         let (log, staging, first_index) = (self.log.clone(), self.staging.clone(), entries.start);
         let (own, staged) = task::spawn_blocking(move || {
@@ -237,7 +236,7 @@ impl Segments {
         let (count, missing) =
             self.copy(entries.clone(), &own, Some((&staged, segment_end))).await?;
         if missing.is_empty() || count > own.len() {
-            let staged = Arc::into_inner(staged).expect("the writes have finished");
+            let staged = Arc::into_inner(staged).expect("all staged writes have finished");
             let first_missing = missing.first().map(|missing| missing.entries.start);
             let finish = move || {
                 staged.fill(entries.end, segment_end)?;
@@ -249,9 +248,9 @@ impl Segments {
         Ok(missing)
     }
 
-    /// Obtains `entries`, and appends them to the `target` file, whose segment ends before the given index.
-    /// Returns the number of available entries, and the others. `salvaged` holds intact frames that
-    /// ordinary reads cannot reach, because a corrupt header precedes them.
+    /// Fetches `entries` and appends them to `target`, a staged file and the end index of its
+    /// segment. Returns the number of available entries and the missing ranges. `salvaged` holds
+    /// intact local frames that normal reads cannot reach because a corrupt header precedes them.
     async fn copy(
         &self,
         entries: Range<u64>,
@@ -280,7 +279,8 @@ impl Segments {
                     next = until;
                     first_of(salvaged, next..entries.end, CHUNK_BYTES)
                 }
-                // If the entries have expired, this node's manifest says so at a later attempt.
+                // If the entries have expired, the local manifest will show that on a later
+                // attempt.
                 Err(error) => return Err(io::Error::other(error)),
             };
             next += frames.len() as u64;
@@ -323,26 +323,26 @@ pub(crate) async fn repair_forever(segments: Arc<Segments>) {
             Ok((entries, missing)) => {
                 pending.retain(|scheduled, _| !entries.contains(scheduled));
                 let Some(first) = missing.first().map(|it| it.entries.start) else {
-                    tracing::info!(?entries, "the log has these entries now");
+                    tracing::info!(?entries, "log repair finished");
                     continue;
                 };
-                tracing::error!(?missing, "no source has these log entries");
+                tracing::error!(?missing, "log entries are missing from every reachable source");
                 if last.missing.is_empty() {
                     metrics::counter!("raftmq_log_damaged_segments_total").increment(1);
                 }
                 pending.insert(first, Repair { failed, error: String::new(), missing });
             }
             Err(error) => {
-                tracing::warn!(index, %error, "could not repair the log yet");
+                tracing::warn!(index, %error, "failed to repair the log; retrying");
                 pending.insert(index, Repair { failed, error: error.to_string(), ..last });
             }
         }
     }
 }
 
-/// Reads all closed files once per `interval`, and schedules a repair for each corrupt one.
+/// Reads all closed segments once per `interval`, and schedules a repair for each corrupt one.
 pub(crate) async fn scrub_forever(segments: Arc<Segments>, interval: Duration) {
-    // The start is random, so that a node that restarts often still reads everything in time.
+    // Start at a random index, so that a node that restarts often still covers the whole log.
     let mut next = rand::random_range(0..=segments.log.next_index());
     loop {
         let pause = scrub_pause(interval, segments.log.disk_bytes());

@@ -1,4 +1,4 @@
-//! The rate limit that all bulk transfers of a node share.
+//! The rate limiter shared by all bulk transfers of a node.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use raftmq_env::time::Instant;
 
-/// After an idle period, transfers may exceed the rate by this much time's worth of bytes.
+/// The burst allowance after an idle period, expressed as time at the configured rate.
 const BURST: Duration = Duration::from_secs(1);
-/// How often a waiting transfer checks whether the rate has changed.
+/// The interval at which a waiting transfer checks whether the rate has changed.
 const RATE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A token bucket that serves its callers in order.
+/// A token bucket that serves its callers in FIFO order.
 pub(crate) struct Throttle {
     /// The limit, which can change at any time. 0 means no limit.
     bytes_per_second: Arc<AtomicU64>,
@@ -26,7 +26,7 @@ impl Throttle {
         Self { bytes_per_second, created: Instant::now(), spent: Default::default() }
     }
 
-    /// Returns how long `bytes` take at the current rate.
+    /// Returns the time needed to transfer `bytes` at the current rate.
     pub(crate) fn duration_of(&self, bytes: u64) -> Duration {
         match self.bytes_per_second.load(Ordering::Relaxed) {
             0 => Duration::ZERO,

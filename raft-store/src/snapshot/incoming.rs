@@ -1,9 +1,7 @@
-//! A snapshot that is arriving. Its files lie in a directory of their own until all are there.
+//! The staging directory of a snapshot that `group::install` is downloading.
 //!
-//! Once `COMPLETE` is written, the snapshot will be installed, by the next start if necessary. An interrupted transfer
-//! resumes with the file that it had reached.
-//!
-//! Not here: fetching (`group::install`).
+//! Once `COMPLETE` is written, the snapshot will be installed, at the next startup if necessary. An
+//! interrupted transfer resumes with the first incomplete file.
 
 use std::io;
 use std::path::PathBuf;
@@ -23,29 +21,29 @@ use raftmq_env::fs::File;
 
 const COMPLETE: &str = "COMPLETE";
 const ID: &str = "ID";
-/// The table file that is arriving.
+/// The temporary name of the file being downloaded.
 const PART: &str = "part";
 
-/// The directory of the one snapshot that may be arriving.
+/// The staging directory for the single snapshot that a node receives at a time.
 #[derive(Clone, Debug)]
 pub struct Incoming {
     directory: PathBuf,
 }
 
-/// A snapshot that has arrived completely and is not yet part of this node.
+/// A fully received snapshot that is not installed yet.
 pub(crate) struct Arrived {
     pub(crate) files: SnapshotFiles,
-    /// This node's own entries before this index match the sender's log.
+    /// The local entries before this index match the sender's log.
     pub(crate) keep_before: u64,
 }
 
 impl Incoming {
-    /// Uses `directory`; it exists only while a snapshot is arriving.
+    /// Creates a handle for `directory`, which exists only while a snapshot is being received.
     pub fn new(directory: PathBuf) -> Self {
         Self { directory }
     }
 
-    /// What has arrived completely.
+    /// Returns the fully received snapshot, or `None` if there is none or it is corrupt.
     pub(crate) fn arrived(&self) -> io::Result<Option<Arrived>> {
         let bytes = match fs::read(self.directory.join(COMPLETE)) {
             Ok(bytes) => bytes,
@@ -55,7 +53,7 @@ impl Incoming {
         let incoming = wire::IncomingSnapshot::decode(&bytes[..]).ok();
         let incoming = incoming.and_then(|incoming| incoming.verified().ok());
         let Some(incoming) = incoming.filter(|incoming| self.is_whole(incoming)) else {
-            tracing::warn!("a snapshot that had arrived is damaged");
+            tracing::warn!("received snapshot is corrupt; ignoring it");
             return Ok(None);
         };
         let manifest = incoming.manifest.unwrap_or_default();
@@ -63,47 +61,48 @@ impl Incoming {
         Ok(Some(Arrived { files, keep_before: incoming.keep_before }))
     }
 
-    /// Whether everything that had arrived is still there.
+    /// Returns whether all files of the snapshot still exist.
     fn is_whole(&self, incoming: &wire::IncomingSnapshot) -> bool {
         let mut files = incoming.manifest.iter().flat_map(|manifest| &manifest.files);
         files.all(|file| self.has(file).unwrap_or(false))
     }
 
-    /// Forgets what has arrived.
+    /// Deletes the staging directory.
     pub(crate) fn remove(&self) -> io::Result<()> {
         if fs::metadata(&self.directory).is_err() {
             return Ok(());
         }
-        // First, since the next start believes it.
+        // Delete the marker first, because the next startup trusts it.
         remove_file_if_there(&self.directory.join(COMPLETE))?;
         File::open(&self.directory)?.sync_all()?;
         remove_if_there(&self.directory)
     }
 
-    /// The snapshot is not to be installed, and what has arrived stays for the next one.
+    /// Cancels the installation but keeps the received files for the next attempt.
     pub(crate) fn reopen(&self) -> io::Result<()> {
         remove_file_if_there(&self.directory.join(COMPLETE))
     }
 
-    /// Forgets the tables that have arrived.
+    /// Deletes the received RocksDB files.
     pub(crate) fn remove_tables(&self) -> io::Result<()> {
         remove_if_there(&self.directory.join(TABLES))?;
         fs::create_dir_all(self.directory.join(TABLES))
     }
 
-    /// Whether a node that has applied the entry at `applied` needs nothing of what has arrived.
+    /// Returns whether the partial download is obsolete for a node that has applied `applied`.
     pub(crate) fn is_overtaken(&self, applied: u64) -> bool {
-        // One that is complete is being installed, or will be at the next start.
+        // A complete snapshot is being installed, or will be at the next startup.
         if fs::metadata(self.directory.join(COMPLETE)).is_ok() {
             return false;
         }
-        // The name of a snapshot ends with the index of its last entry.
+        // A snapshot id ends with the index of its last entry.
         let id = fs::read_to_string(self.directory.join(ID)).unwrap_or_default();
         let last = id.rsplit('-').next().and_then(|index| index.parse::<u64>().ok());
         last.is_some_and(|last| last <= applied)
     }
 
-    /// Begins to receive what `offer` names, or resumes. Files are only the same under the same id.
+    /// Starts receiving `offer`. Existing files are reused only for the same sender and snapshot
+    /// id.
     pub(crate) fn begin(&self, offer: &wire::SnapshotOffer) -> io::Result<()> {
         let id = format!("{}/{}", offer.source_address, offer.snapshot_id);
         self.reopen()?;
@@ -114,23 +113,23 @@ impl Incoming {
         write_durably(&self.directory.join(ID), id.as_bytes())
     }
 
-    /// Whether all of `file` has arrived.
+    /// Returns whether `file` has been fully received.
     pub(crate) fn has(&self, file: &wire::SnapshotFile) -> io::Result<bool> {
         let path = self.directory.join(TABLES).join(safe_name(&file.name)?);
         Ok(fs::metadata(path).is_ok_and(|metadata| metadata.len() == file.size_bytes))
     }
 
-    /// Where the next table file is written, until it is whole and gets its name.
+    /// Creates the temporary file for the next download.
     pub(crate) fn create_part(&self) -> io::Result<File> {
         File::create(self.directory.join(PART))
     }
 
-    /// Makes the part that was `written` durable under the name of `file`.
+    /// Checks the size of the temporary file `written`, syncs it and gives it the name of `file`.
     pub(crate) fn complete(&self, file: &wire::SnapshotFile, written: File) -> io::Result<()> {
         let length = written.metadata()?.len();
         if length != file.size_bytes {
             let text =
-                format!("{} bytes of {} arrived, not {}", length, file.name, file.size_bytes);
+                format!("received {} bytes of {}, expected {}", length, file.name, file.size_bytes);
             return Err(io::Error::other(text));
         }
         written.sync_all()?;
@@ -138,7 +137,7 @@ impl Incoming {
         fs::rename(self.directory.join(PART), path)
     }
 
-    /// Marks the snapshot as complete: its files are there.
+    /// Marks the snapshot as complete. All its files must have been received.
     pub(crate) fn finish(
         &self,
         offer: &wire::SnapshotOffer,
@@ -156,7 +155,7 @@ impl Incoming {
         Ok(snapshot)
     }
 
-    /// The snapshot of `offer`, wherever its files are.
+    /// Returns the snapshot that `offer` describes, whether or not its files have been received.
     pub(crate) fn describe(&self, offer: &wire::SnapshotOffer) -> io::Result<SnapshotFiles> {
         let membership = wire::Membership::decode(offer.membership.clone());
         let manifest = wire::SnapshotManifest {
@@ -172,13 +171,13 @@ impl Incoming {
     }
 }
 
-/// File names come from a peer or a backup: they must not lead out of the directory.
+/// Rejects a file name from a peer or a backup that could escape the directory.
 pub(super) fn safe_name(name: &str) -> io::Result<&str> {
     let plain = !name.is_empty()
         && name != "."
         && name != ".."
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
-    if plain { Ok(name) } else { Err(io::Error::other(format!("file name {name:?} is refused"))) }
+    if plain { Ok(name) } else { Err(io::Error::other(format!("invalid file name {name:?}"))) }
 }
 
 #[cfg(test)]
@@ -189,7 +188,7 @@ mod tests {
     fn what_has_arrived_is_needed_until_the_log_is_as_far() {
         let directory = tempfile::tempdir().unwrap();
         let incoming = Incoming::new(directory.path().join("incoming"));
-        assert!(!incoming.is_overtaken(u64::MAX), "nothing has arrived");
+        assert!(!incoming.is_overtaken(u64::MAX), "nothing has been received");
         let last_log_id = Some(wire::LogId { term: 2, index: 100 });
         let manifest = wire::SnapshotManifest { last_log_id, ..Default::default() };
         let offer = wire::SnapshotOffer {
@@ -200,10 +199,10 @@ mod tests {
         incoming.begin(&offer).unwrap();
         assert!(!incoming.is_overtaken(99));
         incoming.remove_tables().unwrap();
-        assert!(incoming.is_overtaken(100), "also when its tables were damaged");
+        assert!(incoming.is_overtaken(100), "obsolete even after its files were discarded");
     }
 
-    /// Each start would fail.
+    /// Otherwise every startup would fail to install it.
     #[test]
     fn a_snapshot_that_has_lost_a_part_is_not_installed() {
         let directory = tempfile::tempdir().unwrap();

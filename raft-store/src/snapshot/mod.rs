@@ -1,12 +1,12 @@
-//! Snapshots: a checkpoint of the tables and the position it stands at.
+//! Raft snapshots: RocksDB checkpoints of the state store (Raft thesis, section 5.2).
 //!
-//! A snapshot directory holds `tables/` (hard links into the live tables, which RocksDB never changes; copies where no
-//! other node has the same) and, written last, `MANIFEST`. Messages do not belong to it: they stay in the commit log,
-//! and a follower that has installed a snapshot fetches the segments that its manifest names (`segments`).
+//! A snapshot is a directory with `tables/` and `MANIFEST`, which is written last. `tables/` holds
+//! hard links to the immutable SST files of the live store, or copies if the group has no other
+//! node. Messages stay in the commit log; `segments` fetches them after a follower installs a
+//! snapshot.
 //!
-//! Each reader of a snapshot holds a guard. The node keeps a guarded snapshot, and the log after it.
-//!
-//! Not here: when to build one (retention asks before Raft forgets entries).
+//! Each reader holds a guard that pins its snapshot and the log after it. Retention requests a new
+//! snapshot before Raft purges entries.
 
 mod incoming;
 
@@ -45,19 +45,19 @@ use raftmq_env::fs;
 use raftmq_env::fs::File;
 use raftmq_env::time::Instant;
 
-/// A node that is short of room keeps the log only for readers that were active within this time.
+/// When disk space is low, only readers that were active within this time pin the log.
 const ACTIVE_WITHIN: Duration = Duration::from_secs(5);
-/// Pause after the disk had no room for a snapshot, until Raft may ask for the next one.
+/// The backoff after a snapshot build fails on a full disk.
 const FULL_PAUSE: Duration = Duration::from_secs(1);
-/// After a snapshot, none is begun for this many times as long as it took: sends need the same disk and processors.
+/// The pause after a build, as a multiple of its duration, which leaves disk and CPU for sends.
 const PAUSE_FACTOR: u32 = 19;
-/// The pause is not longer than this: the log may have to make room.
+/// The maximum pause after a build, because freeing log space may need a new snapshot.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// Second copies of tables leave this much of a disk free, or a quarter of a small one.
+/// The free space that copying SST files must leave, capped at a quarter of the disk.
 const FREE_BYTES: u64 = 4 << 30;
 const MANIFEST: &str = "MANIFEST";
 const TABLES: &str = "tables";
-/// Ending of the table files, which RocksDB only adds and removes.
+/// The suffix of SST files, which RocksDB creates and deletes but never modifies.
 const IMMUTABLE: &str = ".sst";
 
 /// A complete snapshot on disk.
@@ -65,11 +65,11 @@ const IMMUTABLE: &str = ".sst";
 pub struct SnapshotFiles {
     pub(crate) directory: PathBuf,
     pub(crate) manifest: wire::SnapshotManifest,
-    /// Set if this value belongs to a reader.
+    /// The guard, if this value belongs to a reader.
     guard: Option<Arc<Guard>>,
 }
 
-/// A reader's claim on a snapshot. It ends when the last clone is dropped.
+/// Pins a snapshot for a reader until the last reference is dropped.
 #[derive(Debug)]
 struct Guard {
     snapshot: SnapshotFiles,
@@ -81,12 +81,11 @@ impl SnapshotFiles {
         Self { directory, manifest, guard: None }
     }
 
-    /// Returns the position of its last entry.
+    /// Returns the position of the last entry that the snapshot includes.
     pub(crate) fn last(&self) -> Option<LogPosition> {
         self.manifest.last_log_id.map(LogPosition::from)
     }
 
-    /// Returns whether `name` is one of its files.
     pub(crate) fn has_file(&self, name: &str) -> bool {
         name == MANIFEST || self.manifest.files.iter().any(|file| file.name == name)
     }
@@ -98,29 +97,29 @@ impl SnapshotFiles {
         }
     }
 
-    /// Returns the directory of its RocksDB files.
+    /// Returns the directory of the RocksDB files.
     pub(crate) fn tables(&self) -> PathBuf {
         self.directory.join(TABLES)
     }
 
-    /// Names this snapshot on this node.
+    /// Returns the snapshot id, which is unique on this node.
     pub(crate) fn id(&self) -> String {
         name_of(&self.manifest)
     }
 
-    /// Where the file `name` lies: one of the checkpoint, or the manifest.
+    /// Returns the path of a RocksDB file or of the manifest.
     pub(crate) fn path_of(&self, name: &str) -> PathBuf {
         path_in(&self.directory, name)
     }
 
-    /// Every file of the directory, the manifest last.
+    /// Lists all files of the snapshot, with the manifest last.
     pub(crate) fn all(&self) -> io::Result<Vec<wire::SnapshotFile>> {
         let size_bytes = fs::metadata(self.path_of(MANIFEST))?.len();
         let manifest = wire::SnapshotFile { name: MANIFEST.to_owned(), size_bytes };
         Ok(self.manifest.files.iter().cloned().chain([manifest]).collect())
     }
 
-    /// What a node that fetches this snapshot from `source_address` has to know.
+    /// Returns the offer with which a peer can fetch this snapshot from `source_address`.
     pub(crate) fn offer(&self, source_address: String) -> wire::SnapshotOffer {
         let snapshot_id = self.id();
         let wire::SnapshotManifest { last_log_id, membership, files, .. } = self.manifest.clone();
@@ -144,12 +143,13 @@ impl SnapshotFiles {
         })
     }
 
-    /// In the form that Raft expects.
+    /// Converts to openraft's snapshot type.
     pub(crate) fn into_snapshot(self) -> io::Result<SnapshotOf<TypeConfig, Self>> {
         Ok(SnapshotOf::<TypeConfig, _> { meta: self.meta()?, snapshot: self })
     }
 
-    /// The snapshot in `directory`, or `None` when it is not complete or cannot be read: there will be another.
+    /// Loads the snapshot in `directory`. Returns `None` if it is incomplete or unreadable, because
+    /// a new one can be built.
     pub(crate) fn load(directory: &Path) -> Option<Self> {
         let read = || {
             let bytes = fs::read(directory.join(MANIFEST))?;
@@ -160,13 +160,13 @@ impl SnapshotFiles {
             Ok(manifest) => Some(Self::new(directory.to_owned(), manifest)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => {
-                tracing::warn!(%error, directory = %directory.display(), "a snapshot is damaged");
+                tracing::warn!(%error, directory = %directory.display(), "snapshot is corrupt");
                 None
             }
         }
     }
 
-    /// Whether all files are there, in their full length.
+    /// Returns whether all files exist and have the expected size.
     pub(crate) fn is_whole(&self) -> bool {
         let is_there = |file: &wire::SnapshotFile| {
             fs::metadata(self.path_of(&file.name)).is_ok_and(|it| it.len() == file.size_bytes)
@@ -174,16 +174,13 @@ impl SnapshotFiles {
         self.manifest.files.iter().all(is_there)
     }
 
-    /// Reads all tables where they are.
-    ///
-    /// # Errors
-    /// A file is damaged or missing.
+    /// Reads all RocksDB files without copying them. Fails if one is corrupt or missing.
     pub(crate) fn check(&self) -> io::Result<()> {
         Tables::check(&self.directory.join(TABLES))
     }
 }
 
-/// Returns the complete snapshots in `directory`, oldest first, and changes nothing there.
+/// Returns the complete snapshots in `directory`, oldest first, without modifying it.
 pub(crate) fn all_in(directory: &Path) -> Vec<SnapshotFiles> {
     let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|item| item.path());
     let mut all = Vec::from_iter(
@@ -193,15 +190,13 @@ pub(crate) fn all_in(directory: &Path) -> Vec<SnapshotFiles> {
     all
 }
 
-/// Returns the directories with the RocksDB files of the whole snapshots in `directory`.
+/// Returns the RocksDB directories of the snapshots in `directory` that have all their files.
 pub(crate) fn tables_in(directory: &Path) -> Vec<PathBuf> {
     all_in(directory).iter().filter(|it| it.is_whole()).map(SnapshotFiles::tables).collect()
 }
 
-/// Makes a second copy of the RocksDB files in `from`, which may be opened and changed, in the new directory `to`.
-///
-/// Table files are linked where possible, since RocksDB only adds and removes them. The others are copied, since it
-/// appends to them.
+/// Clones the RocksDB directory `from` into a writable copy at `to`. Immutable SST files are
+/// hard-linked where possible; other files are copied, because RocksDB appends to them.
 pub(crate) fn clone_tables(from: &Path, to: &Path) -> io::Result<()> {
     remove_if_there(to)?;
     fs::create_dir_all(to)?;
@@ -216,27 +211,27 @@ pub(crate) fn clone_tables(from: &Path, to: &Path) -> io::Result<()> {
     File::open(to)?.sync_all()
 }
 
-/// The directory of complete snapshots: the newest, and those that are guarded.
+/// The directory of complete snapshots, which retains the newest one and all pinned ones.
 #[derive(Clone, Debug)]
 pub struct SnapshotDirectory {
     directory: PathBuf,
     guards: Arc<Mutex<Vec<Weak<Guard>>>>,
-    /// Locked while a snapshot becomes the newest: one is built while another may be installed.
+    /// Serializes publishing, because one snapshot can be built while another is installed.
     publishing: Arc<Mutex<()>>,
-    /// No other snapshot is begun before this time.
+    /// The earliest start time of the next build.
     pause_until: Arc<Mutex<Option<Instant>>>,
 }
 
 impl SnapshotDirectory {
-    /// Uses `directory`, made if missing.
+    /// Opens `directory`, creating it if missing, and deletes unfinished builds.
     ///
     /// # Errors
-    /// The disk's.
+    /// Returns an error if the directory cannot be created or cleaned up.
     pub fn open(directory: PathBuf) -> io::Result<Self> {
         fs::create_dir_all(&directory)?;
         for item in fs::read_dir(&directory)? {
             let path = item?.path();
-            // Of a process that was killed. Its links keep tables on the disk that are long replaced.
+            // Left by a killed process. Its hard links keep obsolete SST files on disk.
             if is_building(&path) {
                 remove_if_there(&path)?;
             }
@@ -245,13 +240,13 @@ impl SnapshotDirectory {
         Ok(Self { directory, guards, publishing, pause_until })
     }
 
-    /// How long to wait before the next one is begun.
+    /// Returns the time until the next build may start.
     pub(crate) fn pause(&self) -> Duration {
         let until = *self.pause_until.lock();
         until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()))
     }
 
-    /// Notes how long it took to build a snapshot.
+    /// Starts the pause after a build that lasted `took`.
     fn note_built(&self, took: Duration) {
         *self.pause_until.lock() = Some(Instant::now() + (took * PAUSE_FACTOR).min(PAUSE_MAX));
     }
@@ -265,7 +260,7 @@ impl SnapshotDirectory {
 
     /// Returns the newest snapshot with a new guard.
     pub(crate) fn guard_newest(&self) -> io::Result<Option<SnapshotFiles>> {
-        // Without the lock, a newer snapshot could replace this one before it is guarded.
+        // Without the lock, a newer snapshot could replace the newest before it is pinned.
         let _one_at_a_time = self.publishing.lock();
         Ok(self.newest()?.map(|snapshot| {
             let guard = Arc::new(Guard {
@@ -277,14 +272,14 @@ impl SnapshotDirectory {
         }))
     }
 
-    /// Returns the guarded snapshot with this id, sharing its newest guard.
+    /// Returns the pinned snapshot with this id, sharing its newest guard.
     pub(crate) fn guarded(&self, id: &str) -> Option<SnapshotFiles> {
         let guard = self.guards().into_iter().rfind(|guard| guard.snapshot.id() == id)?;
         Some(SnapshotFiles { guard: Some(guard.clone()), ..guard.snapshot.clone() })
     }
 
-    /// Returns the first entry that a reader of a snapshot needs next, or `u64::MAX`. With `only_active`,
-    /// it ignores readers that have stalled.
+    /// Returns the lowest log index that a snapshot reader needs next, or `u64::MAX` if there is
+    /// none. With `only_active`, stalled readers are ignored.
     pub(crate) fn guarded_from(&self, only_active: bool) -> u64 {
         let counts =
             |guard: &Arc<Guard>| !only_active || guard.last_read.lock().elapsed() < ACTIVE_WITHIN;
@@ -292,7 +287,7 @@ impl SnapshotDirectory {
         self.guards().into_iter().filter(counts).map(needed).min().unwrap_or(u64::MAX)
     }
 
-    /// Deletes the older snapshots whose guards have ended.
+    /// Deletes older snapshots that are no longer pinned.
     pub(crate) fn remove_unused(&self) -> io::Result<()> {
         let _one_at_a_time = self.publishing.lock();
         if self.complete()?.len() < 2 {
@@ -301,7 +296,7 @@ impl SnapshotDirectory {
         self.newest()?.map_or(Ok(()), |newest| self.remove_all_but(&newest.directory))
     }
 
-    /// Puts the file `name` of the snapshot `id` where it was on the node that built it. The manifest comes last.
+    /// Writes the file `name` of snapshot `id`. The caller must write the manifest last.
     pub(crate) fn put_file(&self, id: &str, name: &str, bytes: &[u8]) -> io::Result<()> {
         let directory = self.directory.join(safe_name(id)?);
         create_directory(&directory.join(TABLES))?;
@@ -313,7 +308,7 @@ impl SnapshotDirectory {
         Ok(all_in(&self.directory).pop())
     }
 
-    /// Builds a snapshot of `store`, whose entries are in `log`.
+    /// Returns a builder for a snapshot of `store`, whose entries are in `log`.
     pub(crate) fn builder(
         &self,
         log: Option<&CommitLog>,
@@ -324,7 +319,7 @@ impl SnapshotDirectory {
         SnapshotBuilder { snapshots, building, log, store }
     }
 
-    /// Builds a snapshot in place of one that is lost or damaged, also while another one is being built.
+    /// Replaces a lost or corrupt snapshot. This can run concurrently with a regular build.
     pub(crate) async fn build_again(
         &self,
         log: &CommitLog,
@@ -335,7 +330,7 @@ impl SnapshotDirectory {
         builder.build_snapshot().await
     }
 
-    /// Deletes all snapshots that end before `position`. There are two if a follower was fetching the older one.
+    /// Deletes all snapshots that end before `position`. Two exist if a follower was fetching one.
     pub(crate) fn remove_before(&self, position: Option<LogPosition>) -> io::Result<()> {
         for files in all_in(&self.directory) {
             if files.manifest.last_log_id.map(LogPosition::from) < position {
@@ -349,8 +344,8 @@ impl SnapshotDirectory {
     pub(crate) fn remove_foreign(&self, group_id: u64) -> io::Result<()> {
         for path in self.complete()? {
             if let Err(error) = group_file::check(&path.join(TABLES), group_id) {
-                tracing::error!(%error, "deleting a snapshot");
-                // First: after a crash, what is left must not count as a snapshot without an id.
+                tracing::error!(%error, "deleting a snapshot that failed the group id check");
+                // Delete the manifest first, or a crash could leave a snapshot without a group id.
                 remove_file_if_there(&path.join(MANIFEST))?;
                 File::open(&path)?.sync_all()?;
                 fs::remove_dir_all(path)?;
@@ -359,15 +354,11 @@ impl SnapshotDirectory {
         Ok(())
     }
 
-    /// Deletes all snapshots.
     pub(crate) fn remove_all(&self) -> io::Result<()> {
         self.complete()?.into_iter().try_for_each(fs::remove_dir_all)
     }
 
-    /// Reads all tables of `files`.
-    ///
-    /// # Errors
-    /// A file is damaged or missing.
+    /// Reads a temporary clone of the snapshot's RocksDB files. Fails if one is corrupt or missing.
     pub(crate) fn check(&self, files: &SnapshotFiles) -> io::Result<()> {
         let tables = self.prepare_tables(files)?;
         let checked = Tables::check(&tables);
@@ -375,7 +366,8 @@ impl SnapshotDirectory {
         checked
     }
 
-    /// Stores `files` as the current snapshot, linking what lies elsewhere.
+    /// Publishes `files` as the current snapshot, hard-linking them from another directory if
+    /// needed.
     pub(crate) fn store_as_current(&self, files: &SnapshotFiles) -> io::Result<SnapshotFiles> {
         let _one_at_a_time = self.publishing.lock();
         let target = self.directory.join(name_of(&files.manifest));
@@ -394,12 +386,12 @@ impl SnapshotDirectory {
         Ok(SnapshotFiles::new(target, files.manifest.clone()))
     }
 
-    /// Makes the tables of `files` ready to be opened, beside the live ones.
+    /// Clones the snapshot's RocksDB files into a directory that can be opened as a state store.
     pub(crate) fn prepare_tables(&self, files: &SnapshotFiles) -> io::Result<PathBuf> {
         let tables = self.directory.join("building-tables");
         if !files.is_whole() {
             return Err(io::Error::other(format!(
-                "files of the snapshot {} are missing",
+                "files of snapshot {} are missing",
                 files.id()
             )));
         }
@@ -423,12 +415,12 @@ impl SnapshotDirectory {
         Ok(())
     }
 
-    /// Directories that are no longer being built.
+    /// Lists the snapshot directories, excluding builds in progress.
     fn complete(&self) -> io::Result<Vec<PathBuf>> {
         let mut directories = Vec::new();
         for item in fs::read_dir(&self.directory)? {
             let path = item?.path();
-            // An old one may be deleted meanwhile.
+            // An old snapshot may be deleted concurrently.
             if !is_building(&path) && fs::metadata(&path).is_ok_and(|it| it.is_dir()) {
                 directories.push(path);
             }
@@ -437,8 +429,8 @@ impl SnapshotDirectory {
     }
 }
 
-/// Builds a snapshot while entries are applied: it stands where its tables do, and that is only known when they are there.
-/// It counts when all of it is on disk.
+/// Builds a snapshot while entries continue to be applied. Its log position is only known once the
+/// checkpoint exists, and it is published only when fully durable.
 pub struct SnapshotBuilder {
     snapshots: SnapshotDirectory,
     building: PathBuf,
@@ -449,8 +441,8 @@ pub struct SnapshotBuilder {
 impl SnapshotBuilder {
     pub(crate) async fn build(&self) -> io::Result<SnapshotFiles> {
         let started = Instant::now();
-        // Tables on disk must not point to entries that a power cut can take: neither the live ones, which are flushed
-        // now, nor those of the snapshot.
+        // Flush the log before and after the checkpoint: neither the live state store, which the
+        // checkpoint flushes, nor the snapshot may refer to entries that a power failure can lose.
         self.flush_log().await?;
         let (store, building) = (self.store.clone(), self.building.clone());
         let freeze = move || freeze(&store, &building);
@@ -480,7 +472,7 @@ impl SnapshotBuilder {
     }
 }
 
-/// Puts a checkpoint of `store` into the directory `building`, and describes it.
+/// Creates a checkpoint of `store` in `building` and returns its manifest, without the file list.
 fn freeze(store: &StateStore, building: &Path) -> io::Result<wire::SnapshotManifest> {
     remove_if_there(building)?;
     fs::create_dir_all(building)?;
@@ -499,9 +491,9 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotFiles>> {
         let files = loop {
             match self.build().await {
-                // Raft ends with an error. The last snapshot is as good until there is room again.
+                // An error would stop Raft, so use the previous snapshot until space is available.
                 Err(error) if is_full(&error) => {
-                    tracing::warn!("the disk has no room for a new snapshot");
+                    tracing::warn!("disk full; failed to build a snapshot");
                     remove_if_there(&self.building)?;
                     tokio::time::sleep(FULL_PAUSE).await;
                     if let Some(last) = self.snapshots.newest()? {
@@ -517,8 +509,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 }
 
 impl SnapshotDirectory {
-    /// Puts copies in place of the links in `tables`, for a node that could not get its tables from another one: a bad
-    /// sector then damages the live tables or the snapshot. What the last snapshot has copied is not copied again.
+    /// Replaces the hard links in `tables` with copies, so that a single bad sector cannot corrupt
+    /// both the live store and the snapshot of a node without peers. Earlier copies are reused.
     fn copy_tables(&self, tables: &Path) -> io::Result<()> {
         let last = self.newest()?;
         let part = tables.join("part");
@@ -534,7 +526,7 @@ impl SnapshotDirectory {
             } else {
                 let (free_bytes, disk_bytes) = fs::space(tables)?;
                 if free_bytes < fs::metadata(&link)?.len() + FREE_BYTES.min(disk_bytes / 4) {
-                    tracing::warn!("the disk has no room for a second copy of the tables");
+                    tracing::warn!("disk nearly full; keeping hard links in the snapshot");
                     return Ok(());
                 }
                 copy_bytes(&link, &part)?;
@@ -544,15 +536,16 @@ impl SnapshotDirectory {
         File::open(tables)?.sync_all()
     }
 
-    /// Lists the files in `building`, writes that down, and gives it its name. Reads no table: that would take
-    /// longer with more data. RocksDB checks what it reads, and a transfer what it carries.
+    /// Writes the manifest and publishes the snapshot in `building`. File contents are not
+    /// verified, which would take time proportional to their size; RocksDB and transfers check what
+    /// they read.
     fn finish(
         &self,
         building: &Path,
         manifest: wire::SnapshotManifest,
     ) -> io::Result<SnapshotFiles> {
         let _one_at_a_time = self.publishing.lock();
-        // One that was installed meanwhile.
+        // A newer snapshot may have been installed during the build.
         let is_newer = |it: &SnapshotFiles| last_index(&it.manifest) > last_index(&manifest);
         if let Some(installed) = self.newest()?.filter(is_newer) {
             remove_if_there(building)?;
@@ -563,8 +556,8 @@ impl SnapshotDirectory {
         Ok(snapshot)
     }
 
-    /// Adds the snapshot with which the recovered group `group_id` begins. The snapshot of a backup stays beside it until
-    /// the first start, because nodes of the old group that have lost their state can use it.
+    /// Adds the initial snapshot of the recovered group `group_id`. A backup's snapshot is kept
+    /// until the first startup, because nodes of the old group that lost their state can use it.
     pub(crate) fn add_recovered(&self, store: &StateStore, group_id: u64) -> io::Result<()> {
         let building = self.directory.join("building");
         let manifest = freeze(store, &building)?;
@@ -592,14 +585,14 @@ impl SnapshotDirectory {
     }
 }
 
-/// Whether `copy` was made of `file` by [`copy_bytes`].
+/// Returns whether [`copy_bytes`] created `copy` from `file`, judging by size and mtime.
 fn is_copy(copy: &Path, file: &Path) -> io::Result<bool> {
     let (made, of) = (fs::metadata(copy)?, fs::metadata(file)?);
     let is_equal = made.len() == of.len() && made.modified()? == of.modified()?;
     Ok(is_equal && !fs::is_same_file(copy, file)?)
 }
 
-/// Unlike `fs::copy`, shares no blocks on any file system.
+/// Copies a file and its mtime. Unlike `fs::copy`, this never shares blocks with the source.
 fn copy_bytes(from: &Path, to: &Path) -> io::Result<()> {
     let (mut from, mut to) = (File::open(from)?, File::create(to)?);
     let mut buffer = vec![0; 1 << 20];
@@ -613,7 +606,7 @@ fn copy_bytes(from: &Path, to: &Path) -> io::Result<()> {
     }
 }
 
-/// Marks what lies in `directory` as a complete snapshot.
+/// Writes the manifest, which marks `directory` as a complete snapshot.
 fn write_manifest(directory: &Path, manifest: &wire::SnapshotManifest) -> io::Result<()> {
     write_durably(&directory.join(MANIFEST), &manifest.clone().sealed().encode_to_vec())
 }
@@ -655,7 +648,7 @@ mod tests {
         assert!(pause + built.elapsed() > Duration::from_millis(500), "{pause:?}");
         assert!(pause < Duration::from_secs(1), "{pause:?}");
         snapshots.note_built(Duration::from_secs(60));
-        assert!(snapshots.pause() <= PAUSE_MAX, "the log has to make room");
+        assert!(snapshots.pause() <= PAUSE_MAX, "the pause must be capped");
     }
 
     #[test]

@@ -1,7 +1,24 @@
-//! Which messages a consumer wants: all, those with certain tags, or those a condition is true of.
+//! Message filters for consumer subscriptions, compatible with RocketMQ's tag and SQL92 filters.
 //!
-//! Invariant: [`Filter::text`] is parsed to an equal filter, so that a filter can be kept and sent
-//! as text.
+//! [`Filter::parse`] turns a subscription expression into one of three kinds of [`Filter`]:
+//!
+//! - `*` or an empty expression matches every message.
+//! - A tag expression such as `a || b` matches messages that have one of the tags.
+//! - A SQL92 condition such as `price > 10 AND region = 'eu'` matches messages whose properties
+//!   make it true. `docs/filters.md` specifies the grammar and the evaluation rules.
+//!
+//! Matching has two stages. [`Filter::may_match`] tests only the tag hash from the queue index, so
+//! most messages that fail a tag filter are skipped without being read. [`Filter::matches_message`]
+//! gives the exact result for a message that has been read.
+//!
+//! Invariant: parsing the output of [`Filter::text`] yields an equal filter, so filters are stored
+//! and sent between nodes as text.
+//!
+//! Filters are immutable, cheap to clone and safe to share between threads. Parsing and matching
+//! are synchronous and CPU-bound. Async callers should hold the permit from
+//! [`Filter::turn_to_parse`] while parsing, and evaluate SQL92 conditions on a blocking thread. The
+//! only process-wide state is that permit's semaphore and a bounded cache of the syntax trees of
+//! long conditions.
 
 mod sql;
 
@@ -20,35 +37,38 @@ use self::sql::Seen;
 use crate::refusal::Refusal;
 use crate::state::command::tag_hash;
 
-/// Bytes of a short filter, which costs less time and memory than the request that brings it.
+/// The maximum length in bytes of a short filter, which costs less time and memory than the request
+/// that contains it.
 pub(crate) const SHORT_BYTES_MAX: usize = 256;
 
-/// Who parses a long filter.
+/// Allows only one long filter to be parsed at a time.
 static PARSING: Semaphore = Semaphore::const_new(1);
 
-/// Which messages a consumer wants.
+/// A predicate that selects the messages that a consumer receives.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "(i32, String)", into = "(i32, String)")]
 pub(crate) enum Filter {
-    /// Every message.
+    /// Matches every message.
     All,
-    /// Messages with one of these tags.
+    /// Matches messages that have one of these tags.
     Tags(Arc<Tags>),
-    /// Messages that a condition over their properties is true of.
+    /// Matches messages whose properties satisfy a SQL92 condition.
     Sql(Arc<sql::Expression>),
 }
 
-/// Tags of a filter.
+/// The set of tags in a tag filter.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Tags {
-    /// See [`Filter::text`].
+    /// The canonical expression: the sorted, distinct tags joined by `||`.
     text: String,
-    /// Sorted. For each tag: the hash that index entries carry, and where in `text` it begins and ends.
+    /// For each tag, its hash as stored in index entries and its start and end in `text`. Sorted by
+    /// hash.
     tags: Vec<(u64, u32, u32)>,
 }
 
 impl Tags {
-    /// Joins them by `||`. No message has a tag with a bar, but a filter may name one.
+    /// Builds the canonical expression. A filter may name a tag that contains `|`, so the separator
+    /// is padded with spaces where it would be ambiguous.
     fn new(names: &BTreeSet<&str>) -> Self {
         let (mut text, mut tags) = (String::new(), Vec::with_capacity(names.len()));
         for tag in names {
@@ -60,7 +80,8 @@ impl Tags {
             text.push_str(tag);
         }
         if text == "*" {
-            // The tag of that name, among others that are empty; alone it would mean every message.
+            // This is the literal tag `*`. Without a trailing separator it would parse as the
+            // match-all filter.
             text.push_str("||");
         }
         tags.sort_unstable();
@@ -79,26 +100,31 @@ impl Tags {
 }
 
 impl Filter {
-    /// Waits until `text` may be parsed, and the caller holds the result until it is. A long filter takes a millisecond, so
-    /// they are parsed one at a time, and other requests run in between.
+    /// Waits for permission to parse `text`. The caller must hold the permit until parsing is done.
+    ///
+    /// Parsing a long filter takes about a millisecond, so long filters are parsed one at a time
+    /// and other requests run in between. A short filter needs no permit, and `None` is returned
+    /// immediately.
     pub async fn turn_to_parse(text: &str) -> Option<SemaphorePermit<'static>> {
         if text.len() <= SHORT_BYTES_MAX {
             return None;
         }
-        // An error means that the semaphore was closed, which nobody does.
+        // Acquiring fails only if the semaphore is closed, which never happens.
         let turn = PARSING.acquire().await.ok();
         tokio::task::yield_now().await;
         turn
     }
 
-    /// Parses a filter expression. One that does not say its type is one of tags; an empty one and `*` want
-    /// everything.
+    /// Parses a filter expression. An unspecified type is treated as a tag filter. An empty tag
+    /// expression and `*` match every message.
     ///
     /// # Errors
-    /// An expression that names no tag, or that is not a condition.
+    /// Returns `Refusal::Filter` if a tag expression contains only separators or a SQL92 condition
+    /// is invalid.
     pub fn parse(filter_type: FilterType, text: &str) -> Result<Self, Refusal> {
         if filter_type == FilterType::Sql {
-            // As it was sent, so that a column in an error is one of what its author sees.
+            // Parse the untrimmed text, so that error columns refer to the text that the client
+            // sent.
             let parsed = sql::Expression::parse(text);
             let compiled = parsed.map_err(|error| Refusal::Filter(error.to_string()))?;
             return Ok(Self::Sql(Arc::new(compiled)));
@@ -110,29 +136,30 @@ impl Filter {
         let tags =
             BTreeSet::from_iter(text.split("||").map(str::trim).filter(|tag| !tag.is_empty()));
         if tags.is_empty() {
-            let text = format!("the filter expression {text:?} names no tag");
+            let text = format!("filter expression {text:?} contains no tag");
             return Err(Refusal::Filter(text));
         }
         Ok(Self::Tags(Arc::new(Tags::new(&tags))))
     }
 
-    /// The filter of a subscription, unless it is one that a later version took.
+    /// Parses the filter of a stored subscription. Returns `None` if it does not parse, which can
+    /// happen if a newer version accepted it.
     pub fn of_subscription(subscription: &wire::Subscription) -> Option<Self> {
         Self::parse(subscription.filter_type(), &subscription.expression).ok()
     }
 
-    /// The subscription of those who receive with this filter.
+    /// Returns the subscription that represents this filter.
     pub fn subscription(&self) -> wire::Subscription {
         let (filter_type, expression) = self.text();
         wire::Subscription { filter_type: filter_type.into(), expression }
     }
 
-    /// Bytes of its condition; 0 without one.
+    /// Returns the length of the SQL92 condition in bytes, or 0 for other filters.
     pub fn condition_bytes(&self) -> usize {
         if let Self::Sql(condition) = self { condition.source().len() } else { 0 }
     }
 
-    /// Bytes of memory that it takes.
+    /// Returns the approximate memory usage in bytes, excluding any syntax tree.
     pub fn bytes(&self) -> usize {
         match self {
             Self::Tags(wanted) => wanted.text.len() + size_of_val(&wanted.tags[..]),
@@ -140,7 +167,7 @@ impl Filter {
         }
     }
 
-    /// Tells filters apart; 0 for the one that wants everything.
+    /// Returns a hash that identifies the filter. The hash is 0 only for [`Filter::All`].
     pub fn hash(&self) -> u64 {
         if *self == Self::All {
             return 0;
@@ -149,7 +176,7 @@ impl Filter {
         xxh3_64_with_seed(text.as_bytes(), filter_type as u64).max(1)
     }
 
-    /// Whether a message with this tag hash may be wanted.
+    /// Returns whether a message with this tag hash can match. There are no false negatives.
     pub fn may_match(&self, tag_hash: u64) -> bool {
         match self {
             Self::All | Self::Sql(_) => true,
@@ -157,13 +184,14 @@ impl Filter {
         }
     }
 
-    /// Whether a message must be read to know whether it is wanted. Otherwise its tag hash decides,
-    /// but for the rare tags with one hash.
+    /// Returns whether a message must be read to decide a match. Otherwise the tag hash decides,
+    /// except for rare hash collisions.
     pub fn needs_properties(&self) -> bool {
         matches!(self, Self::Sql(_))
     }
 
-    /// Whether this message is wanted; `is_dead_letter`: it lies among the dead letters of a group.
+    /// Returns whether the message matches. `is_dead_letter` is whether it was read from a
+    /// dead-letter topic.
     pub fn matches_message(&self, message: &wire::Message, is_dead_letter: bool) -> bool {
         match self {
             Self::All => true,
@@ -172,7 +200,8 @@ impl Filter {
         }
     }
 
-    /// The filter as the type and the text of an expression: for equal tags always the same.
+    /// Returns the filter's type and canonical expression. Equal tag sets yield the same
+    /// expression.
     pub fn text(&self) -> (FilterType, String) {
         match self {
             Self::All => (FilterType::Tag, "*".to_owned()),

@@ -1,4 +1,5 @@
-//! Members of consumer groups: who they are, how they read, and that they have changed.
+//! Consumer group queries on the client registry: members, consumption mode, filters and membership
+//! changes.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -11,7 +12,8 @@ use super::Start;
 use super::TopicFilter;
 use super::known::Client;
 
-/// Many members of a group may say within a moment how they read a topic.
+/// The debounce interval for filter changes, because many members may report their subscriptions at
+/// once.
 const FILTERS_PAUSE: Duration = Duration::from_secs(1);
 
 impl Clients {
@@ -20,9 +22,10 @@ impl Clients {
         known.others(group).chain(known.classic(group)).map(|(id, _)| id.clone()).collect()
     }
 
-    /// The clients of a consumer group, by id.
+    /// Returns the clients of a consumer group with their IDs.
     pub(crate) fn of_group(&self, group: &str) -> Vec<(String, Client)> {
-        // One by one, since everybody waits and they may have said much.
+        // Lock once per client, because profiles can be large and every request contends for the
+        // lock.
         let client = |id: String| {
             let client = self.known.lock().by_id.peek(&id)?.clone();
             Some((id, client))
@@ -30,7 +33,8 @@ impl Clients {
         self.ids_of_group(group).into_iter().filter_map(client).collect()
     }
 
-    /// The same with what they say about this group only. All subscribe to the same, so only the first has its filters.
+    /// Returns the IDs and profiles of a group's consumers, restricted to that group. All members
+    /// have the same subscriptions, so only the first profile includes the filters.
     pub(crate) fn consumers(&self, group: &str) -> Vec<(String, Profile)> {
         let mut has_filters = false;
         let copy = |id: String| {
@@ -45,10 +49,11 @@ impl Clients {
         self.ids_of_group(group).into_iter().filter_map(copy).collect()
     }
 
-    /// The consumer groups whose classic members subscribe to a topic, as far as this node knows.
+    /// Returns the consumer groups whose registered remoting members subscribe to `topic`.
     pub(crate) fn groups_of_topic(&self, topic: &str) -> Vec<String> {
         let mut groups = Vec::from_iter(self.known.lock().classic_of_group.0.keys().cloned());
-        // One by one, since everybody waits. All members of a group subscribe to the same.
+        // Lock once per group to limit contention. All members of a group have the same
+        // subscriptions, so checking one is enough.
         groups.retain(|group| {
             let known = self.known.lock();
             let member = known.classic(group).next();
@@ -58,7 +63,8 @@ impl Clients {
         groups
     }
 
-    /// The classic clients with a producer in this group, or in any without a name, by id.
+    /// Returns the IDs and profiles of the remoting clients in a producer group, or in any producer
+    /// group if `group` is empty.
     pub(crate) fn producers(&self, group: &str) -> Vec<(String, Profile)> {
         let ids: BTreeSet<String> = {
             let known = self.known.lock();
@@ -74,70 +80,72 @@ impl Clients {
         ids.into_iter().filter_map(copy).collect()
     }
 
-    /// Ids of the living members that divide the queues of a consumer group, in order.
+    /// Returns the sorted IDs of the live members that take part in the client-side rebalance of
+    /// `group`.
     pub(crate) fn members(&self, group: &str) -> Vec<String> {
         self.known.lock().dividing(group).map(|(id, _)| id.clone()).collect()
     }
 
-    /// Whether classic clients divide the queues of the group. Not if the broker handed its messages to others before
-    /// they came.
+    /// Returns whether the group uses client-side rebalancing. Returns `false` if a pop consumer
+    /// joined the group first.
     pub(crate) fn is_divided(&self, group: &str) -> bool {
         let known = self.known.lock();
         known.dividing(group).next().is_some() && !known.is_handed_out(group)
     }
 
-    /// Whether the client has said that it consumes in the group.
+    /// Returns whether the client is registered as a consumer in `group`.
     pub(crate) fn is_member(&self, id: &str, group: &str) -> bool {
         let known = self.known.lock();
         known.by_id.peek(id).is_some_and(|client| client.profile.groups.contains_key(group))
     }
 
-    /// Where the client begins in a queue of which the group has no offset. `None`: it does not divide the queues of the
-    /// group with other members, or does not commit how far it is in them.
+    /// Returns the client's start position for a queue without a committed offset. Returns `None`
+    /// for broadcasting and non-push consumers, which do not share the queues or do not commit
+    /// their offsets.
     pub(crate) fn start(&self, id: &str, group: &str) -> Option<Start> {
         let known = self.known.lock();
         let member = known.by_id.peek(id)?.profile.groups.get(group)?;
         (member.pushes && !member.broadcasts).then_some(member.start)
     }
 
-    /// Whether this is a classic client to which the broker hands messages of the group.
+    /// Returns whether `id` is a remoting client that consumes from `group` with pop.
     pub(crate) fn is_handed(&self, id: &str, group: &str) -> bool {
         self.known.lock().by_id.peek(id).is_some_and(|client| client.is_handed(group))
     }
 
-    /// Whether the broker hands the messages of the group to its members. Not if classic clients divided its queues
-    /// before these came.
+    /// Returns whether the group consumes with pop. Returns `false` if a remoting client that uses
+    /// client-side rebalancing joined the group first.
     pub(crate) fn is_handed_out(&self, group: &str) -> bool {
         self.known.lock().is_handed_out(group)
     }
 
-    /// With which filter a member of the group that is known here reads a topic.
+    /// Returns the newest filter for `topic` among the group's registered remoting members.
     pub(crate) fn filter(&self, group: &str, topic: &str) -> Option<TopicFilter> {
         self.known.lock().filter(group, topic)
     }
 
-    /// Resolves when the group reads a topic with another filter than this one, as far as this node knows.
+    /// Waits until the group's registered filter for `topic` differs from `known`.
     pub(crate) async fn until_other_filter(&self, group: &str, topic: &str, known: &TopicFilter) {
         let mut changes = self.filter_signal(group).subscribe();
         while self.filter(group, topic).is_none_or(|now| now.wants_the_same(known)) {
             tokio::time::sleep(FILTERS_PAUSE).await;
-            // An error would mean that this is gone.
+            // This cannot fail, because `self` owns the sender.
             let _ = changes.changed().await;
         }
     }
 
-    /// The members of these consumer groups are to be told that their group has changed.
+    /// Queues a membership change notification for the members of `groups`.
     pub(crate) fn note_changed(&self, mut groups: BTreeSet<String>) {
-        // The others do not share queues.
+        // Only groups that use client-side rebalancing need the notification.
         groups.retain(|group| self.is_divided(group));
         if !groups.is_empty() {
             self.changed.send_modify(|changed| changed.extend(groups));
         }
     }
 
-    /// Resolves when there are groups to tell.
+    /// Waits until at least one group has a pending change notification.
     pub(crate) async fn changed(&self) {
-        // An error would mean that this is gone.
+        // This cannot fail, because `self` owns the sender.
         let _ = self.changed.subscribe().wait_for(|changed| !changed.is_empty()).await;
     }
 
@@ -162,7 +170,7 @@ mod tests {
         for node_id in [2, 3] {
             clients.introduce("c", classic(), Some(node_id)).unwrap();
         }
-        assert_eq!(clients.introduce("c", classic(), None), Ok(BTreeSet::new()), "nothing new");
+        assert_eq!(clients.introduce("c", classic(), None), Ok(BTreeSet::new()), "no change");
         assert_eq!(clients.disconnected("c", Some(2)), BTreeSet::new());
         assert_eq!(members(), 1);
         assert_eq!(Vec::from_iter(clients.disconnected("c", Some(3))), ["g"]);
@@ -219,14 +227,14 @@ mod tests {
                 let mut profile = profile(kind, &["g"]);
                 profile.groups.get_mut("g").unwrap().since_ms = since_ms;
                 clients.introduce(kind.name(), profile.clone(), Some(2)).unwrap();
-                // Another node hears of it later.
+                // Another node reports the same client with a later join time.
                 profile.groups.get_mut("g").unwrap().since_ms = 9;
                 clients.introduce(kind.name(), profile, Some(3)).unwrap();
             }
             let is = || (clients.is_divided("g"), clients.is_handed_out("g"));
             assert_eq!(is(), (first == 1, first == 0));
             clients.remove(kinds[first].name());
-            assert_eq!(is(), (first == 0, first == 1), "the others have it now");
+            assert_eq!(is(), (first == 0, first == 1), "the remaining member sets the mode");
         }
     }
 
@@ -255,7 +263,7 @@ mod tests {
         handed.groups.get_mut("g").unwrap().receives = true;
         clients.introduce("c", handed, Some(2)).unwrap();
         assert_eq!(is(), (false, true));
-        // Its heartbeat to another node does not say it.
+        // A heartbeat through another node lacks the pop flag and must not clear it.
         clients.introduce("c", profile(ClientKind::Classic, &["g"]), Some(3)).unwrap();
         assert_eq!((is(), clients.members("g").len()), ((false, true), 0));
     }

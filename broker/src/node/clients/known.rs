@@ -1,7 +1,9 @@
-//! The clients that a node knows, and which of them have a consumer group, a topic or a group of producers in common.
+//! Storage for the client registry, with secondary indexes by consumer group, topic and producer
+//! group.
 //!
-//! Invariant: at most [`CLIENTS_MAX`] clients and [`PROFILE_BYTES_MAX`] bytes, of which an address has no more than it
-//! leaves to all others. Clients that are gone make room, and a new one that finds none is refused.
+//! Invariant: the registry holds at most [`CLIENTS_MAX`] clients and [`PROFILE_BYTES_MAX`] bytes,
+//! and a host uses no more bytes than it leaves free for other hosts. Dead clients are evicted to
+//! free capacity. If that is not enough, the new client is rejected.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -23,43 +25,46 @@ use super::profile::TopicFilter;
 use super::sources::Source;
 use super::sources::Sources;
 
-/// Clients remembered. An entry is a few hundred bytes.
+/// The maximum number of registered clients. An entry takes a few hundred bytes.
 const CLIENTS_MAX: usize = 100_000;
-/// Bytes of what all clients say that they are.
+/// The memory budget for all client profiles.
 pub(super) const PROFILE_BYTES_MAX: usize = 256 << 20;
-/// Added for each client, so that an address with many small clients leaves room for others, too.
+/// The fixed charge per client, so that a host with many small clients cannot fill the registry.
 const CLIENT_BYTES: usize = 2 << 10;
-/// Kinds of connections that are copied while everybody waits.
+/// The maximum number of entries copied per acquisition of the registry lock.
 const COPIED_MAX: usize = 1000;
-/// A client without an open stream lives on for this long after its last call: two missed heartbeats and some.
+/// The time for which a gRPC client without an open stream stays alive after its last request: two
+/// missed heartbeats plus a margin.
 const ALIVE_FOR: Duration = Duration::from_secs(25);
-/// How long a heartbeat of a classic client is valid, also one that another node passed on. Clients send one every 30 s.
+/// The validity of a remoting client's heartbeat, including one reported by another node. Clients
+/// send a heartbeat every 30 s.
 pub(super) const HEARTBEAT_VALID_FOR: Duration = Duration::from_secs(75);
 
-/// One client instance.
+/// A registered client instance.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
     pub(crate) profile: Profile,
     pub(crate) seen: Instant,
-    /// Open streams, each with where to put what the client is to be told.
+    /// The open notification streams, each with its stream ID.
     pub(super) streams: Vec<(u64, mpsc::Sender<Waiting>)>,
-    /// Other nodes to which it is connected, and when they last said so.
+    /// The other nodes that the client is connected to, with the time of each node's last report.
     pub(super) elsewhere: BTreeMap<u64, Instant>,
-    /// Topics it said it publishes to, or was seen to.
+    /// The topics that the client has declared or has been seen publishing to.
     pub(super) publishes: BTreeSet<String>,
-    /// Addresses from which it said what it is.
+    /// The hosts from which the client has sent settings or heartbeats.
     pub(super) hosts: BTreeSet<String>,
     pub(super) sources: Sources,
 }
 
-/// An address without its port.
+/// Returns the host part of a `host:port` address.
 pub(super) fn host(address: &str) -> &str {
     address.rsplit_once(':').map_or("", |(host, _)| host)
 }
 
 impl Client {
-    /// Whether it belongs to another user. Never without a user: then access control is off, perhaps only at the node
-    /// that passes the request on.
+    /// Returns whether the client belongs to a user other than `user`. Returns `false` if either
+    /// user is absent, because access control is then disabled, possibly only on the forwarding
+    /// node.
     pub(super) fn is_foreign(&self, user: Option<&str>) -> bool {
         self.profile.user.as_deref().zip(user).is_some_and(|(own, user)| own != user)
     }
@@ -78,12 +83,13 @@ impl Client {
             }
     }
 
-    /// Whether it lives and shares the queues of the group with other classic clients.
+    /// Returns whether this is a live remoting client that takes part in the client-side rebalance
+    /// of `group`.
     pub(super) fn has_queues(&self, group: &str) -> bool {
         self.profile.kind == ClientKind::Classic && !self.is_handed(group) && self.is_alive()
     }
 
-    /// Whether it lives and the broker hands it messages of the group.
+    /// Returns whether the client is alive and consumes from `group` with pop.
     pub(super) fn receives(&self, group: &str) -> bool {
         (self.profile.kind.receives() || self.is_handed(group)) && self.is_alive()
     }
@@ -97,48 +103,51 @@ impl Client {
     }
 }
 
+/// All registered clients and their secondary indexes.
 pub(super) struct Known {
-    /// By client id; the longest unseen first to go.
+    /// The clients by ID, evicted in least recently seen order.
     pub(super) by_id: LruCache<String, Client>,
-    /// By address.
+    /// The memory usage per host.
     pub(super) profile_bytes: ByOwner<String>,
-    /// Ids of the members of each consumer group: classic clients that share its queues, classic clients that the broker
-    /// hands messages to, and all others.
+    /// The remoting members of each consumer group that use client-side rebalancing.
     pub(super) classic_of_group: Ids,
+    /// The remoting members of each consumer group that use pop.
     handed_of_group: Ids,
+    /// The gRPC members of each consumer group.
     pub(super) of_group: Ids,
-    /// Ids of the clients that each other node has told of.
+    /// The IDs of the clients that each other node has reported.
     said_by: BTreeMap<u64, BTreeSet<String>>,
-    /// Ids of the gRPC producers of each topic.
+    /// The gRPC producers of each topic.
     pub(super) of_topic: Ids,
-    /// Ids of the classic clients in each group of producers.
+    /// The remoting clients of each producer group.
     pub(super) of_producer_group: Ids,
-    /// How many clients there are of each kind.
+    /// The number of clients for each set of metric labels.
     connections: BTreeMap<Connection, usize>,
-    /// The newest filter of the classic members of consumer groups by topic, as far as it was asked for.
+    /// A lazily filled cache of the newest filter among a group's remoting members, by consumer
+    /// group and topic.
     pub(super) filters: HashMap<String, HashMap<String, TopicFilter>>,
 }
 
-/// Bytes of what is known of a client that publishes to a topic.
+/// Returns the estimated memory usage of indexing client `id` under one topic or group name.
 pub(super) fn published_bytes(id: &str, topic: &str) -> usize {
     2 * topic.len() + id.len() + 400
 }
 
-/// Bytes of all that is known of a client.
+/// Returns the estimated total memory usage of a client.
 fn bytes(id: &str, profile: &Profile, publishes: &BTreeSet<String>) -> usize {
     let published = publishes.iter().map(|topic| published_bytes(id, topic));
-    // The indexes have each name twice more, with the id.
+    // The indexes store each name twice more, together with the client ID.
     let names = profile.groups.keys().chain(&profile.producer_groups);
     let indexed = names.map(|name| published_bytes(id, name));
     CLIENT_BYTES + profile.bytes() + indexed.sum::<usize>() + published.sum::<usize>()
 }
 
-/// Whether the address of `client` may use `more` bytes in addition to those it has.
+/// Returns whether the host of `client` may use `more` additional bytes.
 pub(super) fn has_room(known: &ByOwner<String>, client: &Profile, more: usize) -> bool {
     known.bytes + known.of(&host(&client.address).to_owned()) + more <= PROFILE_BYTES_MAX
 }
 
-/// Client ids by what they have in common.
+/// A secondary index from a topic or group name to client IDs.
 #[derive(Default)]
 pub(super) struct Ids(pub(super) HashMap<String, BTreeSet<String>>);
 
@@ -185,7 +194,8 @@ impl Known {
         Some(client)
     }
 
-    /// See [`super::Clients::disconnected`].
+    /// Records a disconnect and removes the client unless it is still alive. See
+    /// [`super::Clients::disconnected`].
     pub(super) fn disconnected(&mut self, id: &str, elsewhere: Option<u64>) -> BTreeSet<String> {
         let Some(client) = self.by_id.peek_mut(id) else { return BTreeSet::new() };
         if let Some(node_id) = elsewhere {
@@ -203,7 +213,7 @@ impl Known {
         client.map_or_else(BTreeSet::new, |client| client.profile.groups.into_keys().collect())
     }
 
-    /// Another node says that the client is connected to it.
+    /// Records another node's report that the client is connected to it.
     pub(super) fn is_at(&mut self, node_id: u64, id: &str) {
         let Some(client) = self.by_id.peek_mut(id) else { return };
         if client.elsewhere.insert(node_id, Instant::now()).is_none() {
@@ -220,7 +230,8 @@ impl Known {
         }
     }
 
-    /// Some clients that a node has told of, in order, and when it last did.
+    /// Returns the next batch of clients that a node has reported, in ID order starting from
+    /// `last`, each with the time of its latest report.
     pub(super) fn said_after(&self, node_id: u64, last: Bound<&String>) -> Vec<(String, Instant)> {
         let Some(ids) = self.said_by.get(&node_id) else { return Vec::new() };
         let said = |id: &String| self.by_id.peek(id)?.elsewhere.get(&node_id).copied();
@@ -263,7 +274,7 @@ impl Known {
         }
     }
 
-    /// Some kinds of connections, and how many clients there are of each.
+    /// Returns the next batch of connection counts, starting from `last`.
     pub(super) fn connections_after(&self, last: Bound<&Connection>) -> Vec<(Connection, usize)> {
         let rest = self.connections.range::<Connection, _>((last, Bound::Unbounded));
         rest.take(COPIED_MAX).map(|(connection, count)| (connection.clone(), *count)).collect()
@@ -277,7 +288,8 @@ impl Known {
         }
     }
 
-    /// A classic client joins a group. What is known of its filters stays right without another look at all members.
+    /// Updates the filter cache incrementally when a remoting client joins a group, which avoids
+    /// rescanning all members.
     fn note_filters(&mut self, group: &str, member: &Member) {
         let Some(known) = self.filters.get_mut(group) else { return };
         known.retain(|topic, newest| match member.filters.get(topic) {
@@ -290,7 +302,8 @@ impl Known {
         });
     }
 
-    /// A classic client leaves a group.
+    /// Invalidates the cached filters that may have come from a remoting client that leaves a
+    /// group.
     fn forget_filters(&mut self, group: &str, member: &Member) {
         let Some(known) = self.filters.get_mut(group) else { return };
         known.retain(|topic, newest| {
@@ -301,7 +314,8 @@ impl Known {
         }
     }
 
-    /// See [`super::Clients::filter`]. Each pull asks.
+    /// Returns the newest filter of a group for a topic. The result is cached, because every pull
+    /// needs it.
     pub(super) fn filter(&mut self, group: &str, topic: &str) -> Option<TopicFilter> {
         if let Some(known) = self.filters.get(group).and_then(|topics| topics.get(topic)) {
             return Some(known.clone());
@@ -314,7 +328,8 @@ impl Known {
         Some(newest)
     }
 
-    /// Returns whether there is room for a client.
+    /// Evicts the least recently seen clients, if they are dead, until the given client fits.
+    /// Returns whether it fits.
     pub(super) fn make_room(
         &mut self,
         id: &str,
@@ -330,12 +345,13 @@ impl Known {
         true
     }
 
-    /// Whether the broker hands the messages of the group to living members. If other members divide its queues among
-    /// themselves, those have the group that came first.
+    /// Returns whether the group consumes with pop. If the group also has live members that use
+    /// client-side rebalancing, the mode of the earliest member wins.
     pub(super) fn is_handed_out(&self, group: &str) -> bool {
         let handed = self.others(group).chain(self.each(&self.handed_of_group, group));
         let receiving = handed.filter(|(_, client)| client.receives(group));
-        // It walks the side that came later, which mostly has few members or none.
+        // The search walks the members of the mode that joined later, which usually has few or
+        // none.
         let mut dividing = self.dividing(group).map(|(_, it)| it.since_ms(group)).peekable();
         receiving.map(|(_, it)| it.since_ms(group)).any(|handed_ms| {
             while dividing.next_if(|since_ms| handed_ms < *since_ms).is_some() {}
@@ -343,7 +359,7 @@ impl Known {
         })
     }
 
-    /// The living classic clients that divide the queues of the group among themselves.
+    /// Returns the live remoting members of `group` that use client-side rebalancing.
     pub(super) fn dividing<'a>(
         &'a self,
         group: &'a str,

@@ -1,11 +1,15 @@
-//! Clients: what they are, how to reach them, and when they were last seen.
+//! The client registry: each client's profile, notification streams and liveness.
 //!
-//! Each node knows the clients that are connected to it. The leader also knows those of the other nodes, which tell it
-//! (`service::members`): it decides who shares the queues of a group, and whose messages stay invisible.
+//! Each node registers the clients that are connected to it. Followers also report their clients to
+//! the leader (`service::members`), which decides which members share the queues of a consumer
+//! group and whose in-flight messages stay invisible.
 //!
-//! A client id belongs to the user who introduced it, as long as that client lives. Without access control, only an address
-//! from which settings or a heartbeat came with its id can end a client. That stops mistakes, not attacks: clients have a
-//! connection to each node, sometimes through a name server or another relay, so that more would shut out some of them.
+//! A client ID belongs to the user that registered it for as long as the client is alive. Without
+//! access control, a client can be terminated only from a host that has sent settings or a
+//! heartbeat with its ID. This prevents mistakes, not attacks. A stricter check would lock out
+//! valid clients, which connect to every node, sometimes through a name server or another proxy.
+//!
+//! One mutex guards the whole registry, so large listings are copied in batches.
 
 mod groups;
 mod known;
@@ -49,38 +53,39 @@ use crate::log::clock;
 use crate::refusal::Limit;
 use crate::refusal::Refusal;
 
-/// A client that was not heard of for this long is forgotten.
+/// The idle time after which a client is evicted from the registry.
 const FORGET_AFTER: Duration = Duration::from_secs(120);
-/// Addresses remembered of one client.
+/// The maximum number of source hosts recorded per client.
 const HOSTS_MAX: usize = 16;
-/// Topics remembered of one producer: as many as its settings may name. About others it is never asked how a transaction
-/// ended.
+/// The maximum number of topics recorded per producer, equal to the limit for its settings. The
+/// producer gets no transaction checks for further topics.
 const TOPICS_MAX: usize = 4096;
-/// A node that just began to lead cannot know yet who lives.
+/// The period after an election in which the new leader assumes that clients are alive.
 const GRACE: Duration = Duration::from_secs(30);
-/// How long the word of a node counts that the leader does not hear of. Its clients say within 30 s to others that they
-/// live.
+/// The time for which the client reports of an unreachable node stay valid. Its clients send
+/// heartbeats to other nodes within 30 s.
 const SILENT_FOR: Duration = Duration::from_secs(35);
-/// Consumer groups share this many signals that their filters have changed: each wakes all pulls that wait for it.
+/// The number of filter change signals that consumer groups are hashed onto. A signal wakes all
+/// pulls that wait on it.
 const FILTER_SIGNALS: usize = 1024;
 
-/// All clients.
+/// The registry of all clients known to this node.
 pub(crate) struct Clients {
     known: Mutex<Known>,
     memory: Arc<Memory>,
     started: Instant,
-    /// Number of the next stream, and of the next question to producers.
+    /// The counter for stream IDs, client query IDs and round-robin selection of producers.
     next: AtomicU64,
-    /// See [`Self::filter_signal`].
+    /// The filter change signals. See [`Self::filter_signal`].
     filters: Vec<watch::Sender<()>>,
-    /// Consumer groups whose members have changed, and were not told.
+    /// The consumer groups whose members have not been notified of a membership change yet.
     changed: watch::Sender<BTreeSet<String>>,
     introductions: watch::Sender<Introductions>,
-    /// Who waits for the answer of a client, by its id and the number of the question.
+    /// The response channels of pending client queries, by client ID and query number.
     asked: Mutex<HashMap<(String, i32), oneshot::Sender<ClientAnswer>>>,
 }
 
-/// Which nodes have told the leader of a term of all their clients.
+/// The nodes that have sent their complete client list to the leader of `term`.
 #[derive(Clone, Debug)]
 struct Introductions {
     term: u64,
@@ -112,16 +117,17 @@ impl Clients {
         }
     }
 
-    /// Changes when a classic member of this group says that it reads something else.
+    /// Returns the signal that fires when a remoting member of `group` changes its subscriptions.
     fn filter_signal(&self, group: &str) -> &watch::Sender<()> {
         &self.filters[xxhash_rust::xxh3::xxh3_64(group.as_bytes()) as usize % FILTER_SIGNALS]
     }
 
-    /// Notes what a client says that it is, here or to another node. Returns the consumer groups whose members or
-    /// filters are not what they were.
+    /// Registers or updates a client and returns the consumer groups whose members or filters
+    /// changed. `elsewhere` is the reporting node, or `None` for a local client.
     ///
     /// # Errors
-    /// The client id belongs to another user, or the node knows as many clients as it can.
+    /// Returns [`Refusal::ForeignClient`] if the ID belongs to another user, or [`Limit::Clients`]
+    /// if the registry is full.
     pub(crate) fn introduce(
         &self,
         id: &str,
@@ -131,7 +137,8 @@ impl Clients {
         self.update(id, profile, elsewhere, None)
     }
 
-    /// The same for the heartbeat of a classic client, whose id other processes may have, too: their groups stay.
+    /// Registers or updates a remoting client from its heartbeat. Several processes may share the
+    /// client ID, so the groups of the other processes are preserved.
     ///
     /// # Errors
     /// See [`Self::introduce`].
@@ -146,14 +153,15 @@ impl Clients {
         self.update(id, profile, elsewhere, Some(source))
     }
 
-    /// A classic client has closed its connection from `address`.
+    /// Records that a remoting client has closed its connection from `address`.
     pub(crate) fn connection_closed(&self, id: &str, address: &str) {
         if let Some(client) = self.known.lock().by_id.peek_mut(id) {
             client.sources.remove(&Source::Connection(address.to_owned()));
         }
     }
 
-    /// For a node that does not lead: what others said of this client while it did counts no more.
+    /// Discards the heartbeats that other nodes reported for this client. A follower calls this,
+    /// because the reports date from its time as the leader.
     pub(crate) fn forget_other_nodes(&self, id: &str) {
         if let Some(client) = self.known.lock().by_id.peek_mut(id) {
             client.sources.remove_nodes();
@@ -187,12 +195,13 @@ impl Clients {
                 member.since_ms = clock::now_ms();
             }
             if let Some(known) = before.and_then(|it| it.profile.groups.get(group)) {
-                // It says so once, to one node.
+                // A client reveals that it uses pop only once, to one node, so the flag is sticky.
                 member.receives |= known.receives;
                 member.since_ms = member.since_ms.min(known.since_ms);
             }
         }
-        // Each of its connections has another port. Bytes are counted by host.
+        // Each connection has a different port, which must not count as a profile change. Memory is
+        // accounted per host, so the address can be updated in place.
         if let Some(client) = known.by_id.peek_mut(id)
             && host(&client.profile.address) == host(&profile.address)
         {
@@ -201,7 +210,8 @@ impl Clients {
         if let Some(client) = known.by_id.get_mut(id)
             && client.profile == profile
         {
-            // Like most heartbeats, it says nothing new: the filters that are known of its groups stay.
+            // Most heartbeats change nothing. Skip reindexing, which preserves the cached filters
+            // of the client's groups.
             client.seen = Instant::now();
             if let Some(node_id) = elsewhere {
                 known.is_at(node_id, id);
@@ -252,10 +262,10 @@ impl Clients {
         Ok(changed)
     }
 
-    /// A call came from the client, which this user signed.
+    /// Refreshes the liveness of a client after a request signed by `user`.
     ///
     /// # Errors
-    /// It is that of another user.
+    /// Returns [`Refusal::ForeignClient`] if the ID belongs to a live client of another user.
     pub(crate) fn seen(&self, id: &str, user: Option<&str>) -> Result<(), Refusal> {
         match self.known.lock().by_id.get_mut(id) {
             Some(client) if client.is_foreign(user) => match client.is_alive() {
@@ -270,36 +280,38 @@ impl Clients {
         }
     }
 
-    /// The client sent a heartbeat from this address, so it can be ended from there too.
+    /// Records the source of a heartbeat, which allows that host to terminate the client.
     pub(crate) fn heard_from(&self, id: &str, address: &str) {
         if let Some(client) = self.known.lock().by_id.get_mut(id) {
             add_host(&mut client.hosts, address);
         }
     }
 
-    /// Whether `user`, who calls from `address`, can speak for this client, which is known here.
+    /// Returns whether the client is registered and `user`, connecting from `address`, may act on
+    /// its behalf.
     pub(crate) fn is_own(&self, id: &str, user: Option<&str>, address: &str) -> bool {
         self.known.lock().by_id.peek(id).is_some_and(|client| {
             !client.is_foreign(user) && (user.is_some() || client.hosts.contains(host(address)))
         })
     }
 
-    /// Whether the client is connected to this node.
+    /// Returns whether the client is connected to this node.
     pub(crate) fn is_connected(&self, id: &str) -> bool {
         self.known.lock().by_id.peek(id).is_some_and(Client::is_connected)
     }
 
-    /// What the client is, as far as it said so.
+    /// Returns the kind of a registered client.
     pub(crate) fn kind(&self, id: &str) -> Option<ClientKind> {
         self.known.lock().by_id.peek(id).map(|client| client.profile.kind)
     }
 
-    /// All that the client said that it is.
+    /// Returns a copy of the profile of a registered client.
     pub(crate) fn profile(&self, id: &str) -> Option<Profile> {
         self.known.lock().by_id.peek(id).map(|client| client.profile.clone())
     }
 
-    /// Notes topics to which a client publishes: some clients send to topics they did not name.
+    /// Records topics that a client publishes to. Some clients send to topics that their settings
+    /// do not list.
     pub(crate) fn publishes(&self, id: &str, topics: impl IntoIterator<Item = String>) {
         let mut known = self.known.lock();
         let Known { by_id, of_topic, profile_bytes, .. } = &mut *known;
@@ -316,12 +328,12 @@ impl Clients {
         }
     }
 
-    /// Forgets the client; returns whether it was known.
+    /// Removes a client and returns whether it was registered.
     pub(crate) fn remove(&self, id: &str) -> bool {
         self.known.lock().remove(id).is_some()
     }
 
-    /// Forgets the client, unless it is that of another user.
+    /// Removes a client unless it belongs to a user other than `user`.
     pub(crate) fn remove_of(&self, id: &str, user: Option<&str>) {
         let mut known = self.known.lock();
         if known.by_id.peek(id).is_some_and(|client| !client.is_foreign(user)) {
@@ -329,18 +341,18 @@ impl Clients {
         }
     }
 
-    /// The client is no longer connected to a node: to this one, or to another. Returns the consumer groups that it
-    /// leaves with that.
+    /// Records that a client has disconnected from node `elsewhere`, or from this node if `None`.
+    /// Returns the consumer groups that lose the client as a member.
     pub(crate) fn disconnected(&self, id: &str, elsewhere: Option<u64>) -> BTreeSet<String> {
         self.known.lock().disconnected(id, elsewhere)
     }
 
-    /// What a node said before `since` about its clients does not count any more. Returns the consumer groups that lose
-    /// a member with that.
+    /// Expires the client reports that a node made before `since`. Returns the consumer groups that
+    /// lose a member.
     fn forget_said(&self, node_id: u64, since: Instant) -> BTreeSet<String> {
         let (mut left, mut last) = (BTreeSet::new(), None::<String>);
         loop {
-            // In steps, since everybody waits for them.
+            // Work in batches, because every request contends for this lock.
             let mut known = self.known.lock();
             let after = last.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
             let said = known.said_after(node_id, after);
@@ -352,13 +364,15 @@ impl Clients {
         }
     }
 
-    /// The leader does not hear of a node. Returns the consumer groups that lose a member with that.
+    /// Expires the stale client reports of a node that the leader cannot reach. Returns the
+    /// consumer groups that lose a member.
     pub(crate) fn silent(&self, node_id: u64) -> BTreeSet<String> {
         let since = Instant::now().checked_sub(SILENT_FOR);
         since.map_or_else(BTreeSet::new, |since| self.forget_said(node_id, since))
     }
 
-    /// Since when other nodes tell the leader of `term` of their clients. The first call begins it.
+    /// Returns the time at which the leader of `term` started collecting client lists. The first
+    /// call for a term starts the collection.
     pub(crate) fn told_since(&self, term: u64) -> Instant {
         self.introductions.send_if_modified(|known| {
             let is_new = known.term < term;
@@ -370,8 +384,9 @@ impl Clients {
         self.introductions.borrow().since
     }
 
-    /// A node has told the leader of `term` of all its clients: others have left it since this node led before. Returns
-    /// the consumer groups that lose a member with that.
+    /// Records that a node has sent its complete client list to the leader of `term`. Reports left
+    /// from an earlier term of this leader are expired, because those clients have disconnected
+    /// since. Returns the consumer groups that lose a member.
     pub(crate) fn all_introduced(&self, term: u64, node_id: u64) -> BTreeSet<String> {
         let left = self.forget_said(node_id, self.told_since(term));
         self.introductions.send_modify(|known| {
@@ -382,29 +397,31 @@ impl Clients {
         left
     }
 
-    /// Resolves when these nodes have told the leader of `term` of all their clients, or it has waited `limit` for it.
+    /// Waits until `nodes` have sent their client lists to the leader of `term`, or until `limit`
+    /// has elapsed since the collection started.
     pub(crate) async fn until_introduced(&self, term: u64, nodes: &[u64], limit: Duration) {
         let rest = limit.saturating_sub(self.told_since(term).elapsed());
         let mut introductions = self.introductions.subscribe();
         let all =
             introductions.wait_for(|known| nodes.iter().all(|node| known.nodes.contains(node)));
-        // Either is fine.
+        // The caller proceeds after a timeout as well.
         let _ = tokio::time::timeout(rest, all).await;
     }
 
-    /// Whether the client may still be working on what it received.
+    /// Returns whether the client may still be processing the messages that it received.
     pub(crate) fn is_alive(&self, id: &str) -> bool {
         let since = self.introductions.borrow().since;
         match self.known.lock().by_id.peek(id) {
             Some(client) if client.is_alive() => true,
-            // It was heard of since this node leads.
+            // The client was seen during this leadership, so its expiry can be trusted.
             Some(client) if client.seen >= since => false,
-            // While another node led, that one was told that it lives.
+            // The client may have been sending heartbeats to the previous leader.
             _ => since.elapsed() < GRACE,
         }
     }
 
-    /// This node stood still for so long, and missed what clients sent meanwhile. That does not count as their silence.
+    /// Extends the liveness of all clients after this process stalled for `pause`. Heartbeats
+    /// missed during the stall must not count against the clients.
     pub(crate) fn stood_still(&self, pause: Duration) {
         let (mut known, now) = (self.known.lock(), Instant::now());
         for (_, client) in known.by_id.iter_mut() {
@@ -412,17 +429,17 @@ impl Clients {
         }
     }
 
-    /// For how long this node has served clients.
+    /// Returns the time since this node started serving clients.
     pub(crate) fn uptime(&self) -> Duration {
         self.started.elapsed()
     }
 
-    /// When it began, in milliseconds since 1970.
+    /// Returns the start time of this node as Unix time in milliseconds.
     pub(crate) fn started_ms(&self) -> u64 {
         clock::now_ms().saturating_sub(self.uptime().as_millis() as u64)
     }
 
-    /// Ids of the classic clients that are connected to this node.
+    /// Returns the IDs of the remoting clients that are connected to this node.
     pub(crate) fn connected_classic(&self) -> Vec<String> {
         let known = self.known.lock();
         let classic = known.by_id.iter().filter(|(_, client)| {
@@ -431,7 +448,7 @@ impl Clients {
         classic.map(|(id, _)| id.clone()).collect()
     }
 
-    /// Forgets clients that were not heard of for long. Returns the consumer groups that lost a member.
+    /// Evicts idle clients and returns the consumer groups that lost a member.
     pub(crate) fn sweep(&self) -> BTreeSet<String> {
         let mut known = self.known.lock();
         let mut left = BTreeSet::new();
@@ -440,7 +457,7 @@ impl Clients {
         {
             let (id, is_connected) = (id.clone(), client.is_connected());
             if is_connected {
-                // Its stream says that it lives.
+                // An open stream proves that the client is alive.
                 if let Some(client) = known.by_id.get_mut(&id) {
                     client.seen = Instant::now();
                 }
@@ -453,12 +470,13 @@ impl Clients {
         left
     }
 
-    /// Bytes of what all clients say that they are.
+    /// Returns the estimated memory usage of all client profiles in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.known.lock().profile_bytes.bytes
     }
 
-    /// How many clients there are of each kind. In steps, since everybody waits for them.
+    /// Returns the number of clients for each set of metric labels. Copies in batches, because
+    /// every request contends for the lock.
     pub(crate) fn connections(&self) -> Vec<(Connection, usize)> {
         let mut all: Vec<(Connection, usize)> = Vec::new();
         loop {
@@ -495,7 +513,7 @@ mod tests {
             Profile { user, ..profile(ClientKind::Classic, &["g"]) }
         };
         clients.introduce("c", of("a"), None).unwrap();
-        // A classic client lives as long as its connection.
+        // A remoting client is alive as long as its connection is open.
         let (stream, _told) = mpsc::channel(1);
         let number = clients.stream_opened("c", stream).unwrap();
         clients.introduce("c", of("b"), None).unwrap_err();
@@ -572,7 +590,7 @@ mod tests {
 
         let notice = Notice::LiteTopicTaken("l".to_owned());
         let producer = Recipient::ProducerOf("t".to_owned());
-        assert!(!clients.notify(&producer, &notice, |_| true), "it has no stream");
+        assert!(!clients.notify(&producer, &notice, |_| true), "the producer has no stream");
         let (stream, mut told) = mpsc::channel(1);
         clients.stream_opened("p", stream);
         assert!(clients.notify(&producer, &notice, |_| true) && told.try_recv().is_ok());
@@ -612,7 +630,7 @@ mod tests {
         clients.stream_opened("here", stream);
         assert!(clients.introduce("large", classic(PROFILE_BYTES_MAX), None).is_err());
         assert!(clients.introduce("here", classic(PROFILE_BYTES_MAX), None).is_err());
-        assert_eq!(clients.members("g"), ["here"], "as it was");
+        assert_eq!(clients.members("g"), ["here"], "a rejected update must keep the old profile");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Telling something to clients that are connected to this node, and asking them.
+//! Delivery of notifications and admin queries to clients that are connected to this node.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,23 +16,24 @@ use crate::node::notices::Notice;
 use crate::node::notices::Question;
 use crate::node::notices::Recipient;
 
-/// Time limit for the answer of a client. Admin tools give up after 5 s.
+/// The timeout for a client's response to a query. Admin tools time out after 5 s.
 pub(crate) const ANSWERS_WITHIN: Duration = Duration::from_secs(4);
 
-/// A notice that waits until its client reads it, and the memory that it takes.
+/// A queued notification and the permit for its memory.
 pub(crate) type Waiting = (Notice, Arc<HeldAnswer>);
 
-/// A client id, its address, and where to put what it is to be told.
+/// A notification target: client ID, client address and stream.
 type Told = (String, String, mpsc::Sender<Waiting>);
 
-/// Producers of a topic or group that are tried for one notice.
+/// The maximum number of producers of a topic or group that are tried for one notification.
 const TRIED_MAX: usize = 16;
-/// Streams of a classic producer that take turns. A prime, so that a fixed number of notices in between skips none.
+/// The modulus for round-robin selection among a remoting producer's streams. It is prime, so that
+/// a fixed number of interleaved notifications never skips a stream.
 const STREAMS_TRIED: usize = 31;
 
 impl Clients {
-    /// Gives a notice to its recipient; whether it is connected to this node, `may` get it and had room. Of several
-    /// producers another one gets it each time.
+    /// Queues a notification for a local recipient. Returns `false` if no connected recipient
+    /// satisfies `may` and has capacity. Producers are selected round-robin.
     pub(crate) fn notify(
         &self,
         recipient: &Recipient,
@@ -45,8 +46,8 @@ impl Clients {
         streams.any(|(id, address, stream)| self.tell(id, address, stream, notice.clone()))
     }
 
-    /// Where to put a notice for this recipient: client id, address and stream. Of many producers only some, from this
-    /// one on.
+    /// Returns the candidate streams for a recipient. For a topic or producer group, returns up to
+    /// `TRIED_MAX` producers, starting at position `first`.
     fn streams(
         &self,
         recipient: &Recipient,
@@ -57,7 +58,8 @@ impl Clients {
         let stream = |id: &String| {
             let client = known.by_id.peek(id)?;
             let (_, stream) = match recipient {
-                // Its streams may lead to several processes, of which one has the producer.
+                // Rotate through the streams: they may lead to several processes, only one of which
+                // runs the producer.
                 Recipient::ProducerIn(_) => {
                     client.streams.iter().cycle().nth(first % STREAMS_TRIED)?
                 }
@@ -76,13 +78,14 @@ impl Clients {
         from_there.filter_map(stream).take(TRIED_MAX).collect()
     }
 
-    /// Asks a classic client something. `None`: it is not connected to this node, or does not answer.
+    /// Sends a query to a remoting client. Returns `None` if the client is not connected to this
+    /// node or does not respond in time.
     pub(crate) async fn ask(&self, id: &str, question: Question) -> Option<ClientAnswer> {
         let number = (self.next.fetch_add(1, Ordering::Relaxed) & i32::MAX as u64) as i32;
         let (sender, answer) = oneshot::channel();
         {
             let mut asked = self.asked.lock();
-            // Nobody waits for these any more.
+            // Remove queries that were cancelled or have timed out.
             asked.retain(|_, waiting| !waiting.is_closed());
             asked.insert((id.to_owned(), number), sender);
         }
@@ -93,15 +96,15 @@ impl Clients {
         tokio::time::timeout(ANSWERS_WITHIN, answer).await.ok()?.ok()
     }
 
-    /// A client has answered a question.
+    /// Completes a pending query with the client's response.
     pub(crate) fn answered(&self, id: String, number: i32, answer: ClientAnswer) {
         if let Some(waiting) = self.asked.lock().remove(&(id, number)) {
-            // An error means that nobody waits any more.
+            // An error means that the query was cancelled or has timed out.
             let _ = waiting.send(answer);
         }
     }
 
-    /// Tells the members of these groups that are connected here that the groups have changed.
+    /// Notifies the locally connected remoting members of `groups` that their group has changed.
     pub(crate) fn notify_members(&self, groups: &BTreeSet<String>) {
         let mut streams = Vec::new();
         {
@@ -117,7 +120,7 @@ impl Clients {
             }
         }
         for (group, id, address, stream) in streams {
-            // A client whose stream is full checks on its own within 20 s.
+            // If the stream is full, the client's periodic rebalance catches up within 20 s.
             self.tell(&id, &address, &stream, Notice::MembersChanged(group.clone()));
         }
     }
@@ -135,14 +138,15 @@ impl Clients {
         has_room && stream.try_send((notice, held)).is_ok()
     }
 
-    /// A stream of a known client has opened, through which it can be told something. Returns its number.
+    /// Attaches a notification stream to a client. Returns the stream ID, or `None` if the client
+    /// is not registered.
     pub(crate) fn stream_opened(&self, id: &str, stream: mpsc::Sender<Waiting>) -> Option<u64> {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         self.known.lock().by_id.get_mut(id)?.streams.push((number, stream));
         Some(number)
     }
 
-    /// Returns whether the client has no other stream here.
+    /// Detaches a stream and returns whether the client has no streams left on this node.
     pub(crate) fn stream_closed(&self, id: &str, number: u64) -> bool {
         let mut known = self.known.lock();
         known.by_id.get_mut(id).is_none_or(|client| {

@@ -1,4 +1,5 @@
-//! What a client says that it is.
+//! Client profiles: the identity, groups and subscriptions that a client reports in its settings or
+//! heartbeats.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -6,7 +7,7 @@ use std::collections::BTreeSet;
 use serde::Deserialize;
 use serde::Serialize;
 
-/// What a client does.
+/// The type of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ClientKind {
     Producer,
@@ -15,12 +16,12 @@ pub(crate) enum ClientKind {
     PullConsumer,
     LitePushConsumer,
     LiteSimpleConsumer,
-    /// Speaks the remoting protocol, and may be producer and consumer at once.
+    /// A remoting client, which may be a producer and a consumer at the same time.
     Classic,
 }
 
 impl ClientKind {
-    /// As operators see it.
+    /// Returns the name that the admin API shows.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Producer => "PRODUCER",
@@ -33,42 +34,44 @@ impl ClientKind {
         }
     }
 
-    /// Whether it consumes lite topics.
+    /// Returns whether the client consumes lite topics.
     pub(crate) fn is_lite(self) -> bool {
         matches!(self, Self::LitePushConsumer | Self::LiteSimpleConsumer)
     }
 
-    /// Whether the broker hands it messages, rather than that it reads queues.
+    /// Returns whether this kind of client always consumes with pop instead of pulling from queues.
     pub(super) fn receives(self) -> bool {
         !matches!(self, Self::Producer | Self::PullConsumer | Self::Classic)
     }
 }
 
-/// What metrics count together: clients with this consumer group (or none), language and protocol.
+/// The labels of the connection metrics: consumer group (empty if none), language and protocol.
 pub(crate) type Connection = (String, String, &'static str);
 
-/// What a client says that it is.
+/// The self-reported description of a client.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Profile {
     pub(crate) kind: ClientKind,
-    /// One that is known, or `unknown`: it becomes a label of metrics.
+    /// A recognized language name or `unknown`, because the value is used as a metric label.
     pub(crate) language: String,
-    /// `ip:port` of its connection.
+    /// The `ip:port` of the client's connection.
     pub(crate) address: String,
-    /// Of a classic client: the number of its release.
+    /// The numeric release of a remoting client.
     pub(crate) version: i32,
-    /// Of a gRPC client: the version of its library.
+    /// The library version of a gRPC client.
     pub(crate) release: String,
-    /// What it is to each of its consumer groups.
+    /// The client's membership in each of its consumer groups, by group name.
     pub(crate) groups: BTreeMap<String, Member>,
-    /// Groups of producers, of which any can be asked about a transaction. Classic clients only.
+    /// The producer groups of a remoting client. A transaction check may go to any member of a
+    /// producer group.
     pub(crate) producer_groups: BTreeSet<String>,
-    /// The user who owns the client id, where access control is on.
+    /// The user that owns the client ID, if access control is enabled.
     pub(crate) user: Option<String>,
 }
 
 impl Profile {
-    /// A copy with other consumer groups: its own may have thousands of topics.
+    /// Returns a copy with `groups` as its consumer groups. This avoids cloning the original
+    /// groups, which may subscribe to thousands of topics.
     pub(super) fn with_groups(&self, groups: BTreeMap<String, Member>) -> Self {
         Self {
             language: self.language.clone(),
@@ -87,7 +90,7 @@ impl Profile {
         size_of::<Self>() + self.release.len() + groups.sum::<usize>() + producers.sum::<usize>()
     }
 
-    /// As what it is counted.
+    /// Returns the sets of metric labels under which this client is counted.
     pub(super) fn connections(&self) -> impl Iterator<Item = Connection> {
         let protocol = if self.kind == ClientKind::Classic { "remoting" } else { "grpc" };
         let none = self.groups.is_empty().then(String::new);
@@ -96,20 +99,21 @@ impl Profile {
     }
 }
 
-/// A member of a consumer group. All but the default is said by classic clients only.
+/// A client's membership in a consumer group. Only remoting clients report non-default settings.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Member {
-    /// Messages are given to the application, rather than that it asks for them.
+    /// Whether the client is a push consumer, as opposed to one that the application polls.
     pub(crate) pushes: bool,
-    /// Each member gets every message, rather than a share.
+    /// Whether the client uses broadcasting mode, in which every member gets every message.
     pub(crate) broadcasts: bool,
-    /// Where it begins in a queue of which the group has no offset.
+    /// The start position in a queue for which the group has no committed offset.
     pub(crate) start: Start,
-    /// What it reads, by topic.
+    /// The subscription filters, by topic.
     pub(crate) filters: BTreeMap<String, TopicFilter>,
-    /// The broker hands it messages, rather than that it has queues of its own. Stays so while the client lives.
+    /// Whether the client consumes with pop instead of owning queues. Once set, the flag stays set
+    /// while the client is alive.
     pub(crate) receives: bool,
-    /// When it was first heard of, in milliseconds since 1970; 0: nobody has noted it yet.
+    /// The join time as Unix time in milliseconds, or 0 if no node has recorded it yet.
     pub(crate) since_ms: u64,
 }
 
@@ -121,7 +125,8 @@ impl Member {
     }
 }
 
-/// Where a classic client begins in a queue of which its group has no offset.
+/// The start position of a remoting consumer in a queue without a committed offset
+/// (`ConsumeFromWhere` in RocketMQ).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Start {
     #[default]
@@ -130,13 +135,13 @@ pub(crate) enum Start {
     Timestamp,
 }
 
-/// Which messages of a topic a classic client wants.
+/// A remoting client's subscription filter for one topic.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct TopicFilter {
-    /// A condition, rather than tags.
+    /// Whether `expression` is an SQL92 condition instead of a list of tags.
     pub(crate) is_sql: bool,
     pub(crate) expression: String,
-    /// Grows with each change.
+    /// The subscription version, which increases with each change.
     pub(crate) version: i64,
 }
 
@@ -146,7 +151,7 @@ impl TopicFilter {
     }
 }
 
-/// A profile with these consumer groups, for tests.
+/// Returns a test profile that is a member of the given consumer groups.
 #[cfg(test)]
 pub(crate) fn profile(kind: ClientKind, groups: &[&str]) -> Profile {
     Profile {

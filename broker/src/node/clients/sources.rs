@@ -1,7 +1,8 @@
-//! Which groups each connection of a classic client has named.
+//! Tracks the groups that each connection of a remoting client has reported.
 //!
-//! Processes on one machine have the same client id if they have the same instance name, as broadcasting consumers do by
-//! default. RocketMQ keeps them apart by their groups. So a heartbeat removes only groups that its own source named before.
+//! Processes on one machine share a client ID if they have the same instance name, which is the
+//! default for broadcasting consumers. RocketMQ distinguishes them by their groups. A heartbeat
+//! therefore does not remove groups that only other sources have reported.
 
 use std::collections::BTreeSet;
 
@@ -11,24 +12,27 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::known::HEARTBEAT_VALID_FOR;
 use super::profile::Profile;
 
-/// Sources of one client id that are remembered. A process has up to three connections to a node.
+/// The maximum number of sources tracked per client ID. A process has up to three connections to a
+/// node.
 const SOURCES_MAX: usize = 32;
 
-/// Where a heartbeat came from.
+/// The origin of a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Source {
-    /// A connection to this node, by the client's `ip:port`.
+    /// A connection to this node, identified by the client's `ip:port`.
     Connection(String),
-    /// Another node, which speaks for all connections to it.
+    /// Another node, which reports for all of the client's connections to that node.
     Node(u64),
 }
 
-/// The last heartbeat of each source, the oldest first: when it came, and hashes of its groups.
+/// The latest heartbeat of each source, oldest first, with its arrival time and the hashes of its
+/// group names.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sources(Vec<(Source, Instant, BTreeSet<u64>)>);
 
 impl Sources {
-    /// Notes a heartbeat, and adds to its `profile` the groups of `known` that only other sources have named.
+    /// Records a heartbeat and adds to `profile` the groups of `known` that only other sources have
+    /// reported.
     pub(super) fn merge(&mut self, source: Source, profile: &mut Profile, known: Option<&Profile>) {
         let consumers = profile.groups.keys().map(|name| consumer_group(name));
         let producers = profile.producer_groups.iter().map(|name| producer_group(name));
@@ -53,12 +57,14 @@ impl Sources {
         self.0.push((source, Instant::now(), named));
     }
 
-    /// Forgets what other nodes have said: they only tell the leader when that changes.
+    /// Removes all sources that are other nodes. Nodes report changes only to the leader, so these
+    /// entries go stale on a follower.
     pub(super) fn remove_nodes(&mut self) {
         self.0.retain(|(source, ..)| matches!(source, Source::Connection(_)));
     }
 
-    /// Forgets a source, and returns what it had named. Groups that no other one has named go with the next heartbeat.
+    /// Removes a source and returns the hashes of its groups. The next heartbeat drops the groups
+    /// that no other source has reported.
     pub(super) fn remove(&mut self, source: &Source) -> BTreeSet<u64> {
         let found = self.0.iter().position(|(known, ..)| known == source);
         found.map(|at| self.0.remove(at).2).unwrap_or_default()
@@ -93,7 +99,7 @@ mod tests {
         assert_eq!(heartbeat("host:2", None, &["b"]), ["a", "b"]);
         assert_eq!(heartbeat("host:3", Some(2), &["b", "c"]), ["a", "b", "c"]);
         assert_eq!(heartbeat("host:1", None, &["a"]), ["a", "b", "c"]);
-        assert_eq!(heartbeat("host:2", None, &[]), ["a", "c"], "it left b, whatever node 2 said");
+        assert_eq!(heartbeat("host:2", None, &[]), ["a", "c"], "leaving b overrides node 2");
         clients.connection_closed("id", "host:1");
         assert_eq!(heartbeat("host:2", None, &["d"]), ["c", "d"]);
         clients.forget_other_nodes("id");

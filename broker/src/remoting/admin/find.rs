@@ -1,4 +1,5 @@
-//! Finds messages by key or id, and says how old a queue is.
+//! Handlers that find messages by key or ID (`QueryMessageProcessor` in RocketMQ) and report the
+//! age of a queue.
 
 use raftmq_proto::names;
 use raftmq_proto::raftmq as wire;
@@ -22,13 +23,14 @@ use crate::remoting::consume;
 use crate::state::finding;
 
 const MESSAGES_MAX: i64 = 100;
-/// Bytes after which an answer takes no more messages.
+/// The body size in bytes above which no more messages are added to a response.
 const ANSWER_BYTES_MAX: usize = 8 << 20;
-/// Retries or dead letters that are read to find one by its id.
+/// The maximum number of retries or dead letters that are scanned to find one by its ID.
 const GIVEN_BACK_MAX: u64 = 1000;
 const GIVEN_BACK_BYTES_MAX: usize = 64 << 20;
 
-/// Messages in queues of the broker name that was asked: the tools ask each, and join the answers.
+/// Handles `QUERY_MESSAGE` (`QueryMessageRequestHeader`). It returns only messages in the addressed
+/// broker name's queues, because the tools query every broker name and merge the results.
 pub(in crate::remoting) async fn messages(
     session: &Session,
     caller: &Caller,
@@ -36,7 +38,8 @@ pub(in crate::remoting) async fn messages(
 ) -> Result<Frame, Refused> {
     let asked = Asked::of(session, request)?;
     let (topic, key) = (request.text("topic"), request.text("key").to_owned());
-    // The tools take the time from the id, which gRPC clients make in another way.
+    // A query by ID ignores the time range. The tools derive the range from the ID, but gRPC
+    // clients use a different ID format.
     let is_id = request.is("_UNIQUE_KEY_QUERY");
     let time = |name, otherwise| match is_id {
         true => otherwise,
@@ -44,14 +47,14 @@ pub(in crate::remoting) async fn messages(
     };
     let times = time("beginTimestamp", 0)..=time("endTimestamp", u64::MAX);
     let count = request.number("maxNum").unwrap_or(MESSAGES_MAX).clamp(1, MESSAGES_MAX) as u32;
-    let text = format!("no message of topic {topic} has the key or id {key}");
+    let text = format!("no message with key or ID {key} was found in topic {topic}");
     let by = Some(if is_id { By::MessageId(key.clone()) } else { By::Key(key.clone()) });
     let find =
         wire::FindMessagesRequest { topic: topic.to_owned(), by, count, ..Default::default() };
     let found =
         admin(session, caller).find_messages(Request::new(find)).await?.into_inner().messages;
     let found = found.iter().filter(|message| times.contains(&message.since_ms));
-    // Others are in no queue now.
+    // Skip messages that are not currently in a queue.
     let mut positions = Vec::from_iter(found.filter_map(|it| it.queue_id.zip(it.offset)));
     if is_id && positions.is_empty() && asked.number == 0 {
         positions.extend(given_back(&session.service.node, topic, &key).await);
@@ -79,14 +82,17 @@ pub(in crate::remoting) async fn messages(
     }
 }
 
-/// Queue id and offset of the last retry or dead letter with an id, if `topic` has such. Clients know them by the id of the
-/// message that they came from, under which the log finds only that one.
+/// Scans a retry or dead-letter topic backwards for a message ID, and returns the queue ID and
+/// offset of the newest match.
+///
+/// Clients identify these messages by the ID of the original message, but the index maps that ID
+/// only to the original.
 async fn given_back(node: &Node, topic: &str, id: &str) -> Option<(u32, u64)> {
     names::group_of_topic(topic)?;
     let (topic_id, queue) = {
         let state = node.state.read();
         let topic = state.topic(topic)?;
-        // All are in one queue.
+        // Retry and dead-letter topics have a single queue.
         (topic.record.id, topic.queues.first().copied()?)
     };
     let (begin, mut bytes) = (queue.max.saturating_sub(GIVEN_BACK_MAX).max(queue.min), 0);
@@ -103,10 +109,11 @@ async fn given_back(node: &Node, topic: &str, id: &str) -> Option<(u32, u64)> {
     None
 }
 
-/// A message that is in no queue yet: it is delayed, or its producer has not decided. RocketMQ finds it, too, in a topic of
-/// its own.
+/// Finds a delayed message or half message that is not in a queue yet, and returns it with its
+/// topic ID. RocketMQ also finds these messages, in internal topics.
 async fn waiting(node: &Node, topic: &str, id: &str) -> Option<(u32, Placed)> {
-    /// Behind everything that groups have consumed: the tools say so of the message.
+    /// An offset beyond every committed offset, so that the tools show the message as not yet
+    /// consumed.
     const OFFSET: u64 = i64::MAX as u64;
     let topic_id = node.topic_id(topic).ok()?;
     let id = id.as_bytes().to_vec();
@@ -118,7 +125,8 @@ async fn waiting(node: &Node, topic: &str, id: &str) -> Option<(u32, Placed)> {
     node.reading(read).await?
 }
 
-/// When the first message of a queue was stored; now, if it is empty.
+/// Handles `GET_EARLIEST_MSG_STORETIME` (`GetEarliestMsgStoretimeRequestHeader`). For an empty
+/// queue, it returns the current time.
 pub(in crate::remoting) async fn earliest(
     session: &Session,
     request: &Frame,

@@ -1,4 +1,4 @@
-//! Consumer groups, how far they are, and who is connected.
+//! Admin handlers for consumer groups: configuration, offsets and connected clients.
 
 use std::collections::BTreeMap;
 
@@ -47,6 +47,7 @@ use crate::service::traffic::GetConsumed;
 use crate::state::Progress;
 use crate::state::Queue;
 
+/// The supported fields of RocketMQ's `SubscriptionGroupConfig`.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Config {
@@ -59,7 +60,7 @@ struct Config {
     group_retry_policy: Option<RetryPolicy>,
 }
 
-/// The delay between a failed attempt and the next one, in the format of RocketMQ 5.
+/// The backoff between delivery attempts (`GroupRetryPolicy` in RocketMQ 5).
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct RetryPolicy {
@@ -69,11 +70,13 @@ struct RetryPolicy {
     exponential_retry_policy: Option<Exponential>,
 }
 
+/// A list of delays in milliseconds (`CustomizedRetryPolicy` in RocketMQ).
 #[derive(Deserialize)]
 struct Customized {
     next: Vec<u64>,
 }
 
+/// An exponential backoff with delays in milliseconds (`ExponentialRetryPolicy` in RocketMQ).
 #[derive(Deserialize)]
 struct Exponential {
     initial: u64,
@@ -82,7 +85,8 @@ struct Exponential {
 }
 
 impl RetryPolicy {
-    /// `None`: the request does not set it, as when the tools change something else.
+    /// Converts the policy. Returns `None` if it has no parameters, as when the tools update an
+    /// unrelated setting.
     fn backoff(self) -> Option<wire::Backoff> {
         if self.kind == "EXPONENTIAL" {
             let Exponential { initial, max, multiplier } = self.exponential_retry_policy?;
@@ -94,14 +98,16 @@ impl RetryPolicy {
     }
 }
 
-/// Bytes about all groups. Clients read no answer of more than 16 MiB.
+/// The size limit in bytes for the statistics of all groups. Clients reject responses larger than
+/// 16 MiB.
 const ALL_BYTES_MAX: usize = 8 << 20;
 
 fn retries_default() -> u32 {
     16
 }
 
-/// Asked of each broker name in turn.
+/// Handles `UPDATE_AND_CREATE_SUBSCRIPTION_GROUP`. The tools send it to every broker name, so it
+/// must be idempotent.
 pub(super) async fn create(
     session: &Session,
     caller: &Caller,
@@ -109,7 +115,7 @@ pub(super) async fn create(
 ) -> Result<String, Refused> {
     let config: Config = crate::remoting::json(&request.body)?;
     if config.consume_enable == Some(false) {
-        return Err(malformed("consumer groups cannot be disabled: stop their consumers"));
+        return Err(malformed("consumer groups cannot be disabled; stop the consumers instead"));
     }
     let max_attempts = config.retry_max_times.saturating_add(1);
     let backoff = config.group_retry_policy.and_then(RetryPolicy::backoff);
@@ -133,10 +139,11 @@ pub(super) async fn create(
             if known.fifo != config.consume_message_orderly {
                 let name = config.group_name;
                 return Err(malformed(format!(
-                    "consumer group {name} exists, and its order cannot change"
+                    "consumer group {name} already exists; consumeMessageOrderly cannot be changed"
                 )));
             }
-            // Who may create groups need not be allowed to change them.
+            // Skip a no-op update, because a user who may create groups is not necessarily allowed
+            // to update them.
             if known.max_attempts != max_attempts || backoff.is_some() && known.backoff != backoff {
                 let update = wire::UpdateGroupRequest {
                     name: config.group_name,
@@ -152,6 +159,7 @@ pub(super) async fn create(
     }
 }
 
+/// Handles `DELETE_SUBSCRIPTION_GROUP` (`DeleteSubscriptionGroupRequestHeader`).
 pub(super) async fn delete(
     session: &Session,
     caller: &Caller,
@@ -161,9 +169,11 @@ pub(super) async fn delete(
     deleted(admin(session, caller).delete_group(Request::new(delete)).await)
 }
 
+/// Handles `GET_ALL_SUBSCRIPTION_GROUP_CONFIG` and returns a `SubscriptionGroupWrapper`.
 pub(super) async fn configs(session: &Session) -> Result<String, Refused> {
     let page = reading(&session.service.node, |node| {
-        // First: who knows an earlier one asks again.
+        // Read the revision before the groups. If they change in between, the tool sees an outdated
+        // revision and fetches them again.
         let revision = node.state.read().revision;
         let groups = node.state.in_groups(Clone::clone);
         let groups = groups.iter().map(|group| (group.name.clone(), of(group)));
@@ -178,6 +188,7 @@ pub(super) async fn configs(session: &Session) -> Result<String, Refused> {
     Ok(page.await?)
 }
 
+/// Handles `GET_SUBSCRIPTION_GROUP_CONFIG` and returns a `SubscriptionGroupConfig`.
 pub(super) fn config(session: &Session, request: &Frame) -> Result<String, Refused> {
     let (state, name) = (session.service.node.state.read(), request.text("group"));
     let group = state.group(name).ok_or_else(|| Refusal::GroupNotFound(name.to_owned()))?;
@@ -206,8 +217,8 @@ fn of(group: &wire::GroupRecord) -> Value {
     config
 }
 
-/// See [`RetryPolicy`]. `None`: the multiplier is not a whole number. The tools know only those, and would write back a wrong
-/// one.
+/// Converts a backoff to the JSON form of [`RetryPolicy`]. Returns `None` for a fractional
+/// multiplier, because the tools support only integers and would write back a wrong value.
 fn retry_policy(backoff: &wire::Backoff) -> Option<Value> {
     let wire::Backoff { delays_ms, initial_ms, max_ms, multiplier } = backoff;
     if !delays_ms.is_empty() {
@@ -220,7 +231,7 @@ fn retry_policy(backoff: &wire::Backoff) -> Option<Value> {
         .then(|| json!({ "type": "EXPONENTIAL", "exponentialRetryPolicy": policy }))
 }
 
-/// How far a group is in a queue.
+/// A consumer group's committed offset in one queue.
 struct Row {
     topic_id: u32,
     topic: String,
@@ -229,7 +240,8 @@ struct Row {
     offset: u64,
 }
 
-/// How far a group is in its topics, or in one.
+/// Handles `GET_CONSUME_STATS` and returns a group's `ConsumeStats` for one topic or for all its
+/// topics.
 pub(super) async fn progress(
     session: &Session,
     caller: &Caller,
@@ -245,7 +257,8 @@ pub(super) async fn progress(
     Ok(read.await?)
 }
 
-/// What a group got in the last minute from a topic; an empty name stands for all topics.
+/// Returns what a group consumed from a topic in the last minute. An empty `topic` selects all
+/// topics.
 pub(super) async fn consumed(
     session: &Session,
     caller: &Caller,
@@ -257,7 +270,8 @@ pub(super) async fn consumed(
     Ok(session.service.call(caller, &call).await?.pop().unwrap_or_default())
 }
 
-/// `got`: what the group got in the last minute. Reads the tables, and takes time for each queue.
+/// Formats a `ConsumeStats` body. `got` is the group's consumption in the last minute. This blocks,
+/// because it reads the state store once per queue.
 fn stats(node: &Node, got: &Consumed, rows: &[Row]) -> String {
     let offsets = table(rows.iter().map(|row| {
         let offsets = json!({
@@ -272,7 +286,8 @@ fn stats(node: &Node, got: &Consumed, rows: &[Row]) -> String {
     format!(r#"{{"consumeTps":{per_second},"offsetTable":{offsets}}}"#)
 }
 
-/// How far all groups are, and how much is left to consume.
+/// Handles `GET_BROKER_CONSUME_STATS` and returns a `ConsumeStatsList` with the offsets of all
+/// groups and their total lag.
 pub(super) async fn all_progress(
     session: &Session,
     caller: &Caller,
@@ -301,11 +316,15 @@ pub(super) async fn all_progress(
             r#"{{"brokerAddr":{address},"consumeStatsList":[{all}],"totalDiff":{left}}}"#
         )))
     });
-    let text = "there are too many groups for one answer; ask for one with consumerProgress";
+    let text = "too many consumer groups for one response; query one group with consumerProgress";
     read.await?.ok_or_else(|| malformed(text))
 }
 
-/// None for a group that does not exist: the tools ask the brokers of all clusters, and give up at the first that refuses.
+/// Returns a group's progress in the broker name's queues, for the topic `only` or, if that is
+/// empty, for all topics.
+///
+/// An unknown group yields an empty list, because the tools query the brokers of all clusters and
+/// abort at the first error.
 fn rows(node: &Node, asked: &Asked, group: &str, only: &str) -> Vec<Row> {
     let consumed = match only {
         "" => node.consumed(group).unwrap_or_default(),
@@ -325,7 +344,8 @@ fn rows(node: &Node, asked: &Asked, group: &str, only: &str) -> Vec<Row> {
     })
 }
 
-/// What a group consumes.
+/// Handles `QUERY_TOPICS_BY_CONSUMER` and returns the topics that a group consumes as a
+/// `TopicList`.
 pub(super) fn topics(session: &Session, request: &Frame) -> Result<String, Refused> {
     let node = &session.service.node;
     let topics = node.state.find_all(&node.consumed(request.text("group"))?, |state, ids| {
@@ -334,9 +354,12 @@ pub(super) fn topics(session: &Session, request: &Frame) -> Result<String, Refus
     Ok(json!({ "topicList": topics }).to_string())
 }
 
-/// Sets a group back or forth in a topic. Its members resume from there after a few seconds.
+/// Handles `INVOKE_BROKER_TO_RESET_OFFSET` (`ResetOffsetRequestHeader`), which moves a group's
+/// offsets in a topic backward or forward. The members resume at the new offsets after a few
+/// seconds.
 ///
-/// Asked of each broker name in turn: the first resets the queues of all. Members stop for 10 s at each notice.
+/// The tools send the request to every broker name, and the first one resets all queues. The others
+/// avoid repeating the reset, because members pause for 10 s on each notification.
 pub(super) async fn reset(
     session: &Session,
     caller: &Caller,
@@ -345,13 +368,13 @@ pub(super) async fn reset(
 ) -> Result<String, Refused> {
     let topic = request.text("topic").to_owned();
     let number = |name| request.number(name).and_then(|number| u64::try_from(number).ok());
-    // One queue, to an offset; both are -1 or missing otherwise.
+    // `queueId` and `offset` reset a single queue. Otherwise both are -1 or absent.
     let one = number("queueId").and_then(|_| number("offset"));
     let to = match (one, request.number("timestamp").map(u64::try_from)) {
         (Some(offset), _) => To::Offset(offset),
         (None, None) => return Err(malformed("the timestamp is missing")),
         (None, Some(time_ms)) => To::Position(match time_ms {
-            // -1: the end.
+            // A timestamp of -1 means the end of the queue.
             Err(_) => wire::Start { kind: Kind::Last.into(), timestamp_ms: 0 },
             Ok(0) => wire::Start { kind: Kind::First.into(), timestamp_ms: 0 },
             Ok(timestamp_ms) => wire::Start { kind: Kind::Timestamp.into(), timestamp_ms },
@@ -386,7 +409,7 @@ pub(super) async fn reset(
     Ok(offset_table(session, &topic, &offsets))
 }
 
-/// Offsets by queue, as tools and clients read them.
+/// Formats offsets by queue as a `ResetOffsetBody`, which both the tools and the clients read.
 fn offset_table(session: &Session, topic: &str, offsets: &[(u32, u64)]) -> String {
     let offsets = offsets
         .iter()
@@ -394,7 +417,8 @@ fn offset_table(session: &Session, topic: &str, offsets: &[(u32, u64)]) -> Strin
     format!(r#"{{"offsetTable":{}}}"#, table(offsets))
 }
 
-/// The same as clients in C++ read it: they take no objects for keys.
+/// Formats offsets as a `ResetOffsetBodyForC`. It uses a list, because C++ clients cannot parse
+/// objects as map keys.
 fn offset_list(session: &Session, topic: &str, offsets: &[(u32, u64)]) -> String {
     let offsets = offsets.iter().map(|(id, offset)| {
         let mut queue = queue(&session.service.node, topic, *id);
@@ -404,7 +428,8 @@ fn offset_list(session: &Session, topic: &str, offsets: &[(u32, u64)]) -> String
     json!({ "offsetTable": Vec::from_iter(offsets) }).to_string()
 }
 
-/// Tells a member that the offsets of its group were reset.
+/// Builds the `RESET_CONSUMER_CLIENT_OFFSET` request that notifies a member of its group's new
+/// offsets.
 pub(in crate::remoting) fn reset_notice(
     session: &Session,
     group: &str,
@@ -423,7 +448,7 @@ pub(in crate::remoting) fn reset_notice(
     request.one_way().with_body(body)
 }
 
-/// Passes a question on to a member of a group, and its answer back.
+/// Forwards a request to the client in its `clientId` field, and returns that client's response.
 pub(super) async fn ask_member(
     session: &Session,
     request: &Frame,
@@ -433,15 +458,18 @@ pub(super) async fn ask_member(
     let question = Question { code: request.code, fields: unsigned(&request.fields), body };
     let answer = session.service.node.ask(client_id, &question).await.ok_or_else(|| {
         let text = format!(
-            "client {client_id} did not answer: it is not connected, or uses the gRPC protocol"
+            "client {client_id} did not respond: it is not connected, or uses the gRPC protocol"
         );
         Refused::new(codes::CONSUMER_NOT_ONLINE, text)
     })?;
     Ok(request.refusal(answer.code, answer.remark).with_body(answer.body))
 }
 
-/// Has a member consume a message, and writes that to the audit log. The admin port does so for its own calls, but has none
-/// for this.
+/// Handles `CONSUME_MESSAGE_DIRECTLY` (`ConsumeMessageDirectlyResultRequestHeader`), which makes a
+/// consumer process one message.
+///
+/// The admin service audits its own methods but has none for this request, so this handler writes
+/// the audit log entry.
 pub(super) async fn give(
     session: &Session,
     caller: &Caller,
@@ -457,16 +485,17 @@ pub(super) async fn give(
     given
 }
 
-/// The message that a member is to consume.
+/// Reads and encodes the message that the request's `msgId` field refers to.
 async fn message(session: &Session, caller: &Caller, request: &Frame) -> Result<Vec<u8>, Refused> {
-    // It ends with the physical offset.
+    // The last 16 hex digits of an offset message ID are the physical offset.
     let id = request.text("msgId");
     let digits = id.len().checked_sub(16).and_then(|begin| id.get(begin..));
     let offset = digits.and_then(|digits| i64::from_str_radix(digits, 16).ok());
     stored(session, caller, offset.and_then(PhysicalOffset::parse), request.text("topic")).await
 }
 
-/// Whether the broker hands messages to a group. Each client decides it for itself.
+/// Handles `SET_MESSAGE_REQUEST_MODE` (`SetMessageRequestModeRequestBody`). Each client chooses pop
+/// or pull mode itself, so `POP` is a no-op and any other mode is rejected.
 pub(super) fn set_mode(request: &Frame) -> Result<String, Refused> {
     #[derive(Deserialize)]
     struct Mode {
@@ -475,12 +504,14 @@ pub(super) fn set_mode(request: &Frame) -> Result<String, Refused> {
     match crate::remoting::json::<Mode>(&request.body)?.mode.as_str() {
         "POP" => Ok(String::new()),
         _ => Err(malformed(
-            "consumers with setClientRebalance(false) are handed messages; the others pull, without any setting here",
+            "the request mode is chosen by the client: consumers with setClientRebalance(false) \
+             use pop mode, and all others pull",
         )),
     }
 }
 
-/// The members of a group, and what they read.
+/// Handles `GET_CONSUMER_CONNECTION_LIST` and returns a group's members and subscriptions as a
+/// `ConsumerConnection`.
 pub(super) async fn consumers(
     session: &Session,
     caller: &Caller,
@@ -492,7 +523,7 @@ pub(super) async fn consumers(
     let members =
         clients.iter().filter_map(|(_, profile)| Some((profile.kind, profile.groups.get(&group)?)));
     let Some((kind, member)) = members.clone().next() else {
-        let text = format!("consumer group {group} has no member that is connected");
+        let text = format!("consumer group {group} has no connected members");
         return Err(Refused::new(codes::CONSUMER_NOT_ONLINE, text));
     };
     let pushes = member.pushes || kind == ClientKind::PushConsumer;
@@ -514,7 +545,8 @@ pub(super) async fn consumers(
 
 fn subscriptions(member: &Member) -> impl Iterator<Item = (String, Value)> {
     member.filters.iter().map(|(topic, filter)| {
-        // By these the tools know whether the group has consumed a message or passed over it.
+        // The tools use the tags to determine whether the group consumed a message or filtered it
+        // out.
         let tags = match filter.is_sql || filter.expression == "*" {
             true => "",
             false => filter.expression.as_str(),
@@ -533,7 +565,8 @@ fn subscriptions(member: &Member) -> impl Iterator<Item = (String, Value)> {
     })
 }
 
-/// The producers of a group.
+/// Handles `GET_PRODUCER_CONNECTION_LIST` and returns a group's producers as a
+/// `ProducerConnection`.
 pub(super) async fn producers(
     session: &Session,
     caller: &Caller,
@@ -541,18 +574,18 @@ pub(super) async fn producers(
 ) -> Result<String, Refused> {
     let group = request.text("producerGroup").to_owned();
     if group.is_empty() {
-        return Err(malformed("the request names no producer group"));
+        return Err(malformed("the producerGroup field is missing"));
     }
     let connected = Connected { group: group.clone(), producers: true };
     let clients = session.service.call(caller, &connected).await?;
     if clients.is_empty() {
-        return Err(malformed(format!("producer group {group} has no producer that is connected")));
+        return Err(malformed(format!("producer group {group} has no connected producers")));
     }
     let connections = Vec::from_iter(clients.iter().map(connection));
     Ok(json!({ "connectionSet": connections }).to_string())
 }
 
-/// All producers, by group.
+/// Handles `GET_ALL_PRODUCER_INFO` and returns all producers by group as a `ProducerTableInfo`.
 pub(super) async fn all_producers(session: &Session, caller: &Caller) -> Result<String, Refused> {
     let connected = Connected { group: String::new(), producers: true };
     let mut groups: BTreeMap<String, Vec<Value>> = BTreeMap::new();
@@ -568,7 +601,7 @@ pub(super) async fn all_producers(session: &Session, caller: &Caller) -> Result<
 }
 
 fn connection((id, profile): &(String, Profile)) -> Value {
-    // The tools know no others.
+    // The tools recognize only these languages.
     const LANGUAGES: [&str; 6] = ["JAVA", "CPP", "DOTNET", "PYTHON", "GO", "PHP"];
     let language = LANGUAGES.into_iter().find(|it| *it == profile.language).unwrap_or("OTHER");
     json!({
@@ -579,7 +612,7 @@ fn connection((id, profile): &(String, Profile)) -> Value {
     })
 }
 
-/// See [`crate::fuzzing::json_body`].
+/// Runs this module's JSON body parser on `body`, for [`crate::fuzzing::json_body`].
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) fn fuzz(body: &[u8]) {
     if let Ok(config) = crate::remoting::json::<Config>(body) {

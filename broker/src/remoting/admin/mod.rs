@@ -1,7 +1,11 @@
-//! What the tools of RocketMQ ask: `mqadmin`, the Dashboard, and the exporter for Prometheus.
+//! Handlers for the RocketMQ admin tools: `mqadmin`, the Dashboard and the Prometheus exporter.
+//! They mirror RocketMQ's `AdminBrokerProcessor`.
 //!
-//! They ask each broker name, and join the answers: a name speaks of its own queues only. What is read comes from what this
-//! node has applied; changes go to the leader.
+//! The tools query every broker name and merge the responses, so each broker name reports only its
+//! own queues and its share of any total. They also send each change to every broker name, so
+//! changes must be idempotent.
+//!
+//! Reads are served from the state that this node has applied. Changes are forwarded to the leader.
 
 pub(super) mod find;
 mod groups;
@@ -34,11 +38,12 @@ use crate::state;
 use crate::state::Queue;
 use crate::state::Topic;
 
-/// Over which the tools want rates.
+/// The window over which the tools expect rates.
 const MINUTE: Duration = Duration::from_secs(60);
-/// How long this node may take to apply what the leader has.
+/// The maximum wait for this node to apply a change that the leader has already applied.
 const APPLIED_WITHIN: Duration = Duration::from_secs(2);
 
+/// Dispatches an admin request. An unknown code is rejected with `REQUEST_CODE_NOT_SUPPORTED`.
 pub(super) async fn answer(
     session: &Session,
     caller: &Caller,
@@ -105,7 +110,7 @@ impl From<Status> for Refused {
     }
 }
 
-/// The broker name that was asked.
+/// The broker name that an admin request addresses.
 #[derive(Clone)]
 struct Asked {
     number: u32,
@@ -118,12 +123,13 @@ impl Asked {
         Ok(Self { number, name: broker_name(&session.service.node.config.broker_group, number) })
     }
 
-    /// Its share of a figure of the group: the tools add up the answers of all names.
+    /// Returns this broker name's share of a broker group total. The tools add up the shares of all
+    /// broker names.
     fn share(&self, total: u64) -> u64 {
         (total + u64::from(self.number)) / u64::from(BROKER_NAMES)
     }
 
-    /// Its queues of a topic, by their number in the topic.
+    /// Returns the topic's queues that belong to this broker name, with their topic-wide IDs.
     fn queues(&self, topic: &Topic) -> impl Iterator<Item = (u32, Queue)> {
         let own =
             (0..).zip(&topic.queues).filter(|(id, _)| ClientQueue::of(*id).name == self.number);
@@ -131,25 +137,27 @@ impl Asked {
     }
 }
 
-/// A queue as classic clients name it.
+/// Returns the JSON form of a queue (`MessageQueue` in RocketMQ).
 fn queue(node: &Node, topic: &str, queue_id: u32) -> Value {
     let queue = ClientQueue::of(queue_id);
     let name = broker_name(&node.config.broker_group, queue.name);
     json!({ "brokerName": name, "queueId": queue.id, "topic": topic })
 }
 
-/// An object whose keys are objects, as these tools write and read it.
+/// Formats a map whose keys are JSON objects. This is not valid JSON, but it is the Fastjson format
+/// that the tools use.
 fn table(entries: impl IntoIterator<Item = (Value, Value)>) -> String {
     let entries = entries.into_iter().map(|(key, value)| format!("{key}:{value}"));
     format!("{{{}}}", Vec::from_iter(entries).join(","))
 }
 
-/// The calls of the admin port, with the permissions of this client.
+/// Returns the admin service, acting with the requesting client's permissions.
 fn admin(session: &Session, caller: &Caller) -> OperatorService {
     OperatorService::new(session.service.node.clone(), Source::Client(caller.access.clone()))
 }
 
-/// The answer to a request to delete something. The tools ask each broker name in turn, and only the first finds it.
+/// Converts the result of a deletion, treating "not found" as success. The tools send the request
+/// to every broker name, and only the first one finds the object.
 fn deleted<T>(outcome: Result<Response<T>, Status>) -> Result<String, Refused> {
     match outcome {
         Err(status) if status.code() != Code::NotFound => Err(status.into()),
@@ -157,7 +165,8 @@ fn deleted<T>(outcome: Result<Response<T>, Status>) -> Result<String, Refused> {
     }
 }
 
-/// When the last message before `offset` came into the queue, in milliseconds since 1970; 0 without one.
+/// Returns the store time of the message before `offset` as Unix time in milliseconds, or 0 if
+/// there is no such message.
 fn stored_ms(node: &Node, topic_id: u32, queue_id: u32, offset: u64) -> u64 {
     let last = offset.checked_sub(1);
     let entry =
@@ -165,7 +174,7 @@ fn stored_ms(node: &Node, topic_id: u32, queue_id: u32, offset: u64) -> u64 {
     entry.map_or(0, |entry| entry.stored_ms)
 }
 
-/// How many of the messages before offset `end` came into the queue in the last `period`.
+/// Counts the messages before offset `end` that were stored within the last `period`.
 fn recent(
     node: &Node,
     topic_id: u32,
@@ -175,7 +184,7 @@ fn recent(
     period: Duration,
 ) -> u64 {
     let since_ms = clock::now_ms().saturating_sub(period.as_millis() as u64);
-    // A queue that rests costs one look.
+    // An idle queue costs only a single index lookup.
     if stored_ms(node, topic_id, queue_id, queue.max) < since_ms {
         return 0;
     }
@@ -183,7 +192,7 @@ fn recent(
     end.saturating_sub(begin)
 }
 
-/// See [`crate::fuzzing::json_body`].
+/// Runs the admin JSON body parsers on `body`, for [`crate::fuzzing::json_body`].
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) fn fuzz(body: &[u8]) {
     groups::fuzz(body);

@@ -1,4 +1,4 @@
-//! What a broker name does, in figures.
+//! Admin handlers for the statistics and configuration of a broker name.
 
 use std::time::Duration;
 
@@ -30,7 +30,8 @@ use crate::state;
 use crate::state::Progress;
 use crate::state::Queue;
 
-/// All that the exporter insists on. What there is no such thing of is 0.
+/// The statistics that the Prometheus exporter requires but RaftMQ has no equivalent for. They are
+/// reported as 0.
 const NOTHING: [&str; 22] = [
     "dispatchMaxBuffer",
     "getMessageEntireTimeMax",
@@ -56,13 +57,15 @@ const NOTHING: [&str; 22] = [
     "startAcceptSendRequestTimeStamp",
 ];
 
-/// Messages whose size is read to estimate the mean of all.
+/// The maximum number of messages that are sampled to estimate the mean message size.
 const SIZES_MAX: u64 = 128;
-/// Retries that are read to know their topic, and their bytes: all are in memory at once.
+/// The maximum number of retries that are read to determine their original topic. All of them are
+/// in memory at once.
 const RETRIES_MAX: usize = 1000;
 const RETRIES_BYTES_MAX: usize = 16 << 20;
 
-/// Figures of the group, of which each broker name says its share: the tools add them up.
+/// Handles `GET_BROKER_RUNTIME_INFO` and returns a `KVTable`. Each broker name reports its share of
+/// the broker group's throughput, because the tools add up the values.
 pub(super) async fn runtime(
     session: &Session,
     caller: &Caller,
@@ -94,7 +97,7 @@ pub(super) async fn runtime(
         ("brokerActive", "true".to_owned()),
         ("brokerVersion", Frame::request(0).version.to_string()),
         ("bootTimestamp", started_ms.to_string()),
-        // No message is older.
+        // This is a lower bound: no message is older.
         ("earliestMessageTimeStamp", oldest_ms.to_string()),
         ("runtime", uptime(clock::now_ms().saturating_sub(started_ms) / 1000)),
         ("putTps", rates(come)),
@@ -112,21 +115,22 @@ pub(super) async fn runtime(
         ("putMessageDistributeTime", "null".to_owned()),
         ("commitLogDirCapacity", format!("Total : {total} bytes, Free : {free} bytes.")),
         ("commitLogDiskRatio", format!("{:.4}", 1.0 - free as f64 / total as f64)),
-        // The tools want the distance to the first offset, which is 0.
+        // The tools use the difference from `commitLogMinOffset`, which is reported as 0.
         ("commitLogMaxOffset", node.log_bytes.to_string()),
     ];
     table.extend(known.into_iter().map(|(name, text)| (name.to_owned(), json!(text))));
     Ok(json!({ "table": table }).to_string())
 }
 
-/// As the tools show it.
+/// Formats an uptime in the format of RocketMQ's `runtime` statistic.
 fn uptime(seconds: u64) -> String {
     let (days, hours) = (seconds / 86_400, seconds / 3_600 % 24);
     let (minutes, seconds) = (seconds / 60 % 60, seconds % 60);
     format!("[ {days} days, {hours} hours, {minutes} minutes, {seconds} seconds ]")
 }
 
-/// Lines of `key=value`. `mqadmin exportConfigs` of RocketMQ 4.9 insists on all but the name servers and the port.
+/// Handles `GET_BROKER_CONFIG` and returns `key=value` lines. `mqadmin exportConfigs` of RocketMQ
+/// 4.9 requires all keys except `namesrvAddr` and `listenPort`.
 pub(super) fn config(session: &Session, asked: &Asked) -> String {
     let config = &session.service.node.config;
     let delays = DELAY_LEVELS.map(|delay| format!("{}s", delay.as_secs()));
@@ -154,10 +158,11 @@ pub(super) fn config(session: &Session, asked: &Asked) -> String {
     lines.map(|(key, value)| format!("{key}={value}\n")).concat()
 }
 
-/// What came into a topic, or went to a group, in the last minute, hour and day; each broker name says its share.
+/// Handles `VIEW_BROKER_STATS_DATA` and returns the throughput of the broker, a topic or a group
+/// over the last minute, hour and day. Each broker name reports its share.
 ///
-/// Groups count what they got in the last minute. Of hours and days only the stored messages that they have consumed
-/// are known.
+/// A group's minute value counts actual deliveries. Its hour and day values can count only the
+/// messages that were stored in the period and have been consumed.
 pub(super) async fn rates(
     session: &Session,
     caller: &Caller,
@@ -178,11 +183,11 @@ pub(super) async fn rates(
         ("GROUP_GET_NUMS" | "GROUP_GET_SIZE" | "SNDBCK_PUT_NUMS", Some((topic, group))) => {
             (topic, Some(group))
         }
-        _ => return Err(malformed(format!("there are no figures {name} of {key}"))),
+        _ => return Err(malformed(format!("unknown statistic {name} for key {key}"))),
     };
     if let ("SNDBCK_PUT_NUMS", Some(group)) = (name, group) {
         let mut counts = [0.0; 3];
-        // All retries are in one queue, which is the first name's.
+        // A retry topic has a single queue, which belongs to the first broker name.
         if asked.number == 0 {
             for ((_, period), count) in PERIODS.iter().zip(&mut counts) {
                 *count = given_back(session, topic, group, *period).await as f64;
@@ -212,10 +217,11 @@ pub(super) async fn rates(
     Ok(stats(sums))
 }
 
-/// Number and bounds of a queue, and where it ends for a group.
+/// A queue's ID, its offset range, and the offset up to which messages are counted.
 type Span = (u32, Queue, u64);
 
-/// The id of a topic, and its queues for a group, or as they are.
+/// Returns a topic's ID and the broker name's queues. Each span ends at the committed offset of
+/// `group`, or at the end of the queue if no group is given.
 fn queues(
     session: &Session,
     asked: &Asked,
@@ -244,7 +250,7 @@ fn queues(
     Ok((topic_id, Vec::from_iter(queues)))
 }
 
-/// Sums of a minute, an hour and a day, as the tools read them.
+/// Formats the sums for a minute, an hour and a day as a `BrokerStatsData`.
 fn stats(sums: [f64; 3]) -> String {
     let stats = PERIODS.iter().zip(sums).map(|((name, period), sum)| {
         let per_second = sum / period.as_secs_f64();
@@ -253,7 +259,7 @@ fn stats(sums: [f64; 3]) -> String {
     Value::Object(stats.collect()).to_string()
 }
 
-/// Bytes of a message, by some of the last `count` before `end`.
+/// Estimates the mean message size in bytes by sampling the `count` messages before offset `end`.
 fn mean_bytes(node: &Node, topic_id: u32, queue_id: u32, end: u64, count: u64) -> f64 {
     let step = count.div_ceil(SIZES_MAX).max(1) as usize;
     let offsets = (end.saturating_sub(count)..end).step_by(step);
@@ -264,7 +270,8 @@ fn mean_bytes(node: &Node, topic_id: u32, queue_id: u32, end: u64, count: u64) -
     if seen == 0 { 0.0 } else { bytes / f64::from(seen) }
 }
 
-/// Messages of a topic that came into the retries of a group in the last `period`, as far as the first of them tell.
+/// Counts the messages of `topic` that entered a group's retry topic within the last `period`. Only
+/// the first retries are scanned, so the result is a lower bound.
 async fn given_back(session: &Session, topic: &str, group: &str, period: Duration) -> usize {
     let node = &session.service.node;
     let retries = {

@@ -1,4 +1,7 @@
-//! Topics. A classic topic has as many queues at each broker name, and takes every kind of message.
+//! Admin handlers for topics.
+//!
+//! By default, a topic created through the remoting protocol has the same number of queues under
+//! each broker name and accepts normal, FIFO, delayed and transactional messages.
 
 use raftmq_proto::names;
 use raftmq_proto::raftmq as wire;
@@ -31,11 +34,13 @@ use crate::state::Queue;
 
 const QUEUES_DEFAULT: i64 = 8;
 const READ_AND_WRITE: i64 = 6;
-/// In a permission, and set by the Dashboard: topics that are made by sending to them may have it, too.
+/// The permission bit that lets automatically created topics inherit from a topic
+/// (`PermName.PERM_INHERIT`). The Dashboard sets it, and RaftMQ ignores it.
 const INHERITED: i64 = 1;
 const TYPE_ATTRIBUTE: &str = "+message.type=";
 
-/// Asked of each broker name in turn: the first creates the topic with the queues of all, or adds some to it.
+/// Handles `UPDATE_AND_CREATE_TOPIC` (`CreateTopicRequestHeader`). The tools send it to every
+/// broker name, and the first request creates or expands the topic for all of them.
 pub(super) async fn create(
     session: &Session,
     caller: &Caller,
@@ -44,20 +49,22 @@ pub(super) async fn create(
     let name = request.text("topic").to_owned();
     let permission = request.number("perm").unwrap_or(READ_AND_WRITE);
     if permission & !INHERITED != READ_AND_WRITE {
-        return Err(malformed("topics can be read and written: the permission is 6"));
+        return Err(malformed("unsupported topic permission: perm must be 6 (read and write)"));
     }
     if name.starts_with(names::DEAD_LETTER_PREFIX) {
-        // `raftmq migrate` needs it before a message has failed. It has the settings that it would get then.
+        // `raftmq migrate` needs the dead-letter topic before any message has failed. It is created
+        // with the usual dead-letter settings.
         session.service.ensure(caller, Subject::topic(&name)).await?;
         return Ok(String::new());
     }
     let each = u32::try_from(request.number("writeQueueNums").unwrap_or(QUEUES_DEFAULT));
     let each = each.map_err(|_| malformed("the number of queues is negative"))?;
-    // `raftmq migrate` and `raftmq mirror` say how many they want of all names together.
+    // `raftmq migrate` and `raftmq mirror` send the total queue count across all broker names.
     let count = |field| request.number(field).and_then(|count| u32::try_from(count).ok());
     let of_all = count("queueCount");
     let queue_count = of_all.unwrap_or(each.saturating_mul(BROKER_NAMES));
-    // Message groups stay in the queues that a topic begins with, so a copy begins with as many as its original did.
+    // Message groups stay in a topic's initial queues, so a copy must start with the same queue
+    // count as its source did.
     let first_count = count("messageGroupQueueCount").unwrap_or(queue_count).min(queue_count);
     let attributes = request.text("attributes");
     let (message_types, compacted) = (message_types(attributes)?, is_compacted(attributes));
@@ -77,14 +84,16 @@ pub(super) async fn create(
                 .node
                 .until_applied(|state| state.topic(&name).map(|topic| topic.record.clone()));
             let Ok(known) = tokio::time::timeout(APPLIED_WITHIN, known).await else {
-                // One of type FIFO or compacted, which another broker group has.
+                // The topic is a FIFO or compacted topic that exists in another broker group.
                 return Ok(String::new());
             };
             let names_type = attributes.contains(TYPE_ATTRIBUTE);
             if (names_type && kind(&known.message_types) != kind(&message_types))
                 || (compacted && !known.compacted)
             {
-                return Err(malformed(format!("topic {name} exists, and its type cannot change")));
+                return Err(malformed(format!(
+                    "topic {name} already exists; its type cannot be changed"
+                )));
             }
             let lacks_queues = first_count < queue_count && known.queue_count < queue_count;
             if lacks_queues || known.queue_count.div_ceil(BROKER_NAMES) != each {
@@ -97,12 +106,13 @@ pub(super) async fn create(
     }
 }
 
-/// `+cleanup.policy=COMPACTION`, among other attributes.
+/// Returns whether the comma-separated attributes contain `+cleanup.policy=COMPACTION`.
 fn is_compacted(attributes: &str) -> bool {
     attributes.split(',').any(|it| it.trim() == "+cleanup.policy=COMPACTION")
 }
 
-/// `+message.type=FIFO`, among other attributes; all types without it.
+/// Returns the message types for an attribute such as `+message.type=FIFO`. Without it, a compacted
+/// topic accepts normal messages and any other topic accepts all four types.
 fn message_types(attributes: &str) -> Result<Vec<i32>, Refused> {
     use MessageType::{Delay, Fifo, Normal, Transaction};
     let asked = attributes.split(',').find_map(|it| it.trim().strip_prefix(TYPE_ATTRIBUTE));
@@ -113,11 +123,12 @@ fn message_types(attributes: &str) -> Result<Vec<i32>, Refused> {
         Some("FIFO") => vec![Fifo],
         Some("DELAY") => vec![Delay],
         Some("TRANSACTION") => vec![Transaction],
-        Some(other) => return Err(malformed(format!("the message type {other} is unknown"))),
+        Some(other) => return Err(malformed(format!("unknown message type {other}"))),
     };
     Ok(types.into_iter().map(i32::from).collect())
 }
 
+/// Handles `DELETE_TOPIC_IN_BROKER` (`DeleteTopicRequestHeader`).
 pub(super) async fn delete(
     session: &Session,
     caller: &Caller,
@@ -127,6 +138,7 @@ pub(super) async fn delete(
     deleted(admin(session, caller).delete_topic(Request::new(delete)).await)
 }
 
+/// Handles `GET_ALL_TOPIC_CONFIG` and returns a `TopicConfigSerializeWrapper`.
 pub(super) async fn configs(session: &Session, asked: &Asked) -> Result<String, Refused> {
     let state = &session.service.node.state;
     let revision = state.read().revision;
@@ -139,7 +151,8 @@ pub(super) async fn configs(session: &Session, asked: &Asked) -> Result<String, 
     Ok(page.await?)
 }
 
-/// Those that tools leave out when they export topics.
+/// Handles `GET_SYSTEM_TOPIC_LIST_FROM_BROKER` and returns a `TopicList`. The tools omit these
+/// topics from exports.
 pub(super) fn of_system(session: &Session) -> String {
     let names = session.service.node.state.in_topics(|topic| {
         let name = &topic.record.name;
@@ -148,23 +161,27 @@ pub(super) fn of_system(session: &Session) -> String {
     json!({ "topicList": names }).to_string()
 }
 
+/// Handles `GET_TOPIC_CONFIG` and returns a `TopicConfig`, with additional `raftmq.*` attributes
+/// for `raftmq mirror`.
 pub(super) fn config(session: &Session, asked: &Asked, request: &Frame) -> Result<String, Refused> {
     let broker_group_id = session.service.node.raft.broker_group_id();
     let (state, name) = (session.service.node.state.read(), request.text("topic"));
     let topic = state.topic(name).ok_or_else(|| Refusal::TopicNotFound(name.to_owned()))?;
     let mut config = of(&topic.record, asked.queues(topic).count());
-    // `raftmq mirror` marks copies with it. A topic recreated under the same name has a different id.
+    // `raftmq mirror` marks copied messages with this ID. A topic that is recreated under the same
+    // name gets a different ID.
     config["attributes"]["raftmq.id"] =
         json!(format!("{broker_group_id:016x}.{}", topic.record.id));
-    // The mirror names its consumer group after it. Unlike the id of the broker group, it survives `cluster recover`.
-    // A group without name servers has no cluster id.
+    // `raftmq mirror` names its consumer group after the site. Unlike the broker group ID, the site
+    // survives `cluster recover`. A broker group without name servers has no cluster ID.
     let own = &session.service.node.config;
     let cluster_id = if own.name_servers.is_empty() { broker_group_id } else { state.cluster_id };
     if cluster_id != 0 {
         let site = xxh3_64_with_seed(own.broker_group.as_bytes(), cluster_id);
         config["attributes"]["raftmq.site"] = json!(format!("{site:016x}"));
     }
-    // It makes no topic of a type that this protocol has no name for.
+    // Report the lite and priority types, which the remoting protocol cannot express, so that the
+    // mirror does not create such a topic.
     if let [only @ 5..=6] = topic.record.message_types[..]
         && let Ok(only) = MessageType::try_from(only)
     {
@@ -176,10 +193,11 @@ pub(super) fn config(session: &Session, asked: &Asked, request: &Frame) -> Resul
     Ok(config.to_string())
 }
 
-/// What the tools call the type of a topic, and say again when they change it.
+/// Returns the `message.type` attribute of a topic (`TopicMessageType` in RocketMQ). The tools send
+/// this value back when they update the topic.
 fn kind(message_types: &[i32]) -> &'static str {
     match message_types {
-        // Those that such tools know.
+        // The tools recognize only normal, FIFO, delay and transaction.
         [only @ 1..=4] => MessageType::try_from(*only).map_or("UNSPECIFIED", |it| it.as_str_name()),
         _ => "MIXED",
     }
@@ -202,12 +220,13 @@ fn of(topic: &wire::TopicRecord, count: usize) -> Value {
     })
 }
 
-/// The version of a list that the group keeps.
+/// Returns the `DataVersion` of the broker group's topic list or consumer group list.
 pub(super) fn version(revision: u64) -> Value {
     json!({ "counter": revision, "stateVersion": 0, "timestamp": 0 })
 }
 
-/// Where the queues begin and end, and when the last message came.
+/// Handles `GET_TOPIC_STATS_INFO` and returns a `TopicStatsTable` with each queue's offset range
+/// and last store time.
 pub(super) async fn stats(
     session: &Session,
     asked: &Asked,
@@ -219,7 +238,8 @@ pub(super) async fn stats(
         let is_group = |group| state.group(group).is_some();
         match state.topic(&name) {
             Some(topic) => (topic.record.id, Vec::from_iter(asked.queues(topic))),
-            // Name servers list a retry topic for every group, also before it exists, and tools ask for all listed topics.
+            // Name servers list a retry topic for every group even before it exists, and the tools
+            // query all listed topics.
             None if name.strip_prefix(names::RETRY_PREFIX).is_some_and(is_group) => {
                 let empty = (0, Queue::default());
                 (0, Vec::from_iter((asked.number == 0).then_some(empty)))
@@ -248,7 +268,7 @@ pub(super) async fn stats(
     Ok(format!(r#"{{"offsetTable":{offsets},"topicPutTps":{per_second}}}"#))
 }
 
-/// Who consumes a topic.
+/// Handles `QUERY_TOPIC_CONSUME_BY_WHO` and returns the topic's consumer groups as a `GroupList`.
 pub(super) fn groups(session: &Session, request: &Frame) -> Result<String, Refused> {
     let (node, name) = (&session.service.node, request.text("topic"));
     if node.state.read().topic(name).is_none() {

@@ -1,5 +1,7 @@
-//! Users and their policies, as `mqadmin` and the Dashboard write them. They name a user `User:NAME`, and know one policy
-//! for a resource, which allows or denies.
+//! Admin handlers for users and ACL policies, in the format of `mqadmin` and the Dashboard.
+//!
+//! The tools refer to a user as `User:NAME`, and support one policy per resource, which either
+//! allows or denies access.
 
 use std::sync::Arc;
 
@@ -25,7 +27,7 @@ const SUBJECT: &str = "User:";
 const DISABLED: &str = "disable";
 const SUPER: &str = "Super";
 
-/// What is absent stays as it is.
+/// The body of a user request (`UserInfo` in RocketMQ). An update leaves absent fields unchanged.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct User {
@@ -36,7 +38,7 @@ struct User {
 
 impl User {
     fn secret(&mut self) -> Option<wire::Secret> {
-        // The Dashboard sends an empty one when a user is to keep its own.
+        // The Dashboard sends an empty password to keep the current one.
         self.password.take().filter(|key| !key.is_empty()).map(|key| wire::Secret { key })
     }
 
@@ -49,16 +51,19 @@ impl User {
     }
 }
 
+/// The body of an ACL request (`AclInfo` in RocketMQ).
 #[derive(Deserialize)]
 struct Acl {
     policies: Vec<Policies>,
 }
 
+/// A list of policy entries (`AclInfo.PolicyInfo` in RocketMQ).
 #[derive(Deserialize)]
 struct Policies {
     entries: Vec<Policy>,
 }
 
+/// The policy for one resource (`AclInfo.PolicyEntryInfo` in RocketMQ).
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Policy {
@@ -68,12 +73,14 @@ struct Policy {
     decision: String,
 }
 
-/// The error does not quote the body, which contains a secret key.
+/// Parses a user from the request body. The error omits the parser's message, which could quote the
+/// secret key.
 fn parse(request: &Frame) -> Result<User, Refused> {
     serde_json::from_slice(&request.body).map_err(|_| malformed("the body is not a valid user"))
 }
 
-/// Asked of each broker name in turn: the first creates it.
+/// Handles `AUTH_CREATE_USER`. The tools send it to every broker name, so the request also succeeds
+/// if an identical user exists.
 pub(super) async fn create(
     session: &Session,
     caller: &Caller,
@@ -91,7 +98,7 @@ pub(super) async fn create(
             let is_same = |it: &wire::UserRecord| {
                 (&it.secret, it.is_super, it.disabled) == (&secret, is_super, disabled)
             };
-            // This node may not have applied yet what the leader has.
+            // This node may not have applied the user's creation yet.
             let known = rules.wait_for(|rules| rules.user(&name).is_some());
             match tokio::time::timeout(APPLIED_WITHIN, known).await {
                 Ok(Ok(rules)) if rules.user(&name).is_some_and(|it| is_same(it)) => {
@@ -104,6 +111,7 @@ pub(super) async fn create(
     }
 }
 
+/// Handles `AUTH_UPDATE_USER` (`UpdateUserRequestHeader`).
 pub(super) async fn update(
     session: &Session,
     caller: &Caller,
@@ -120,6 +128,7 @@ pub(super) async fn update(
     Ok(String::new())
 }
 
+/// Handles `AUTH_DELETE_USER` (`DeleteUserRequestHeader`).
 pub(super) async fn delete(
     session: &Session,
     caller: &Caller,
@@ -129,25 +138,26 @@ pub(super) async fn delete(
     deleted(admin(session, caller).delete_user(Request::new(delete)).await)
 }
 
-/// Users and policies as this node has applied them.
+/// Returns the users and policies that this node has applied.
 fn rules(session: &Session) -> Arc<Rules> {
     session.service.node.state.read().rules.clone()
 }
 
-/// Nothing, when there is no such user.
+/// Handles `AUTH_GET_USER` and returns a `UserInfo`, or an empty body if the user does not exist.
 pub(super) fn get(session: &Session, request: &Frame) -> Result<String, Refused> {
     let rules = rules(session);
     let user = rules.user(request.text("username"));
     Ok(user.map_or_else(String::new, |user| shown(user).to_string()))
 }
 
+/// Handles `AUTH_LIST_USER` (`ListUsersRequestHeader`).
 pub(super) fn list(session: &Session, request: &Frame) -> String {
     let rules = rules(session);
     let users = rules.users().filter(|user| user.name.contains(request.text("filter")));
     Value::from_iter(users.map(|user| shown(user))).to_string()
 }
 
-/// Secret keys are never shown.
+/// Returns the JSON form of a user, which never includes the secret key.
 fn shown(user: &wire::UserRecord) -> Value {
     json!({
         "username": user.name,
@@ -156,7 +166,8 @@ fn shown(user: &wire::UserRecord) -> Value {
     })
 }
 
-/// Replaces the policies for the same resources.
+/// Handles `AUTH_CREATE_ACL` and `AUTH_UPDATE_ACL`. The new policies replace any existing policies
+/// for the same resources.
 pub(super) async fn put_policies(
     session: &Session,
     caller: &Caller,
@@ -169,7 +180,7 @@ pub(super) async fn put_policies(
             text if text.eq_ignore_ascii_case("Allow") => false,
             text => {
                 return Err(malformed(format!(
-                    "the decision {text:?} is unknown: write Allow or Deny"
+                    "invalid decision {text:?}: expected Allow or Deny"
                 )));
             }
         };
@@ -185,7 +196,8 @@ pub(super) async fn put_policies(
     Ok(String::new())
 }
 
-/// Those for one resource, or all.
+/// Handles `AUTH_DELETE_ACL` (`DeleteAclRequestHeader`). It deletes the user's policies for one
+/// resource, or all of them if no resource is given.
 pub(super) async fn delete_policies(
     session: &Session,
     caller: &Caller,
@@ -208,12 +220,14 @@ pub(super) async fn delete_policies(
     Ok(String::new())
 }
 
+/// Handles `AUTH_GET_ACL` and returns an `AclInfo`, or an empty body if the user has no policies.
 pub(super) fn policies(session: &Session, request: &Frame) -> Result<String, Refused> {
     let rules = rules(session);
     let user = rules.user(user(request)?).filter(|user| !user.policies.is_empty());
     Ok(user.map_or_else(String::new, |user| acl(user, "").to_string()))
 }
 
+/// Handles `AUTH_LIST_ACL` (`ListAclsRequestHeader`).
 pub(super) fn all_policies(session: &Session, request: &Frame) -> String {
     let rules = rules(session);
     let (subject, resource) = (request.text("subjectFilter"), request.text("resourceFilter"));
@@ -225,13 +239,14 @@ pub(super) fn all_policies(session: &Session, request: &Frame) -> String {
     Value::from_iter(users.map(|user| acl(user, resource))).to_string()
 }
 
-/// The policies of a user for resources whose names contain a text.
+/// Returns a user's `AclInfo`, restricted to the resources whose names contain `resource`.
 fn acl(user: &wire::UserRecord, resource: &str) -> Value {
     let policies = user.policies.iter().filter(|policy| policy.resource.contains(resource));
     let entries = policies.cloned().map(|policy| Policy {
         resource: policy.resource,
         actions: policy.actions,
-        // Without a list, the Dashboard takes `N/A` for an address when the policy is edited.
+        // Always send a list. Otherwise the Dashboard submits `N/A` as an address when the policy
+        // is edited.
         source_ips: Some(policy.source_ips),
         decision: if policy.deny { "Deny" } else { "Allow" }.to_owned(),
     });
@@ -243,10 +258,10 @@ fn acl(user: &wire::UserRecord, resource: &str) -> Value {
 
 fn user(request: &Frame) -> Result<&str, Refused> {
     let user = request.text("subject").strip_prefix(SUBJECT);
-    user.ok_or_else(|| malformed("the subject of policies is a user: write User:NAME"))
+    user.ok_or_else(|| malformed("invalid policy subject: expected User:NAME"))
 }
 
-/// See [`crate::fuzzing::json_body`].
+/// Runs this module's JSON body parsers on `body`, for [`crate::fuzzing::json_body`].
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) fn fuzz(body: &[u8]) {
     let _ = crate::remoting::json::<User>(body);

@@ -1,10 +1,13 @@
-//! The way in for operators, whatever protocol they speak: access control, the node that is responsible, and the audit log.
+//! The protocol-independent entry point for admin requests: access control, routing and audit
+//! logging.
 //!
-//! Any node takes any call of the [`table`]. Changes go to the leader, and so do reads, unless only the asked node is meant; a
-//! call may also be about another broker group. Between nodes they are calls of the gRPC service `Admin`, on the peer port.
-//! Unlike the calls of clients they are never repeated.
+//! Any node accepts every request in [`table`]. Writes go to the leader. Reads also go to the
+//! leader, unless they target a specific node. A request may also target another broker group.
+//! Nodes forward requests through the `Admin` gRPC service on the peer port. Unlike client
+//! requests, admin requests are never retried.
 //!
-//! Not here: which permission a call needs (`permissions`), and what it does (`admin`).
+//! `service::permissions` defines the required permissions, and `crate::admin` implements the
+//! handlers.
 
 mod table;
 
@@ -37,79 +40,81 @@ use crate::node::Node;
 use crate::node::peers::ToBrokerGroup;
 use crate::state::definitions::Kind;
 
-/// Bytes of a relayed answer.
+/// The maximum size of a forwarded response.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
-/// Longest wait for a leader before a change is refused.
+/// The maximum wait for a leader before a request is rejected.
 const LEADER_WAIT: Duration = Duration::from_secs(5);
 
 pub(crate) type Answer<T> = Result<Response<T>, Status>;
-/// Another node.
+/// An admin client for another node.
 type Other = AdminClient<ToBrokerGroup>;
 type CarryOut<R, A> = fn(&Node, R) -> BoxFuture<'_, Result<A, Status>>;
 
-/// Takes the calls of operators: it has a method for each row of the table.
+/// Handles admin requests. It has one method for each row of the request table.
 #[derive(Clone)]
 pub(crate) struct OperatorService {
     node: Node,
     source: Source,
 }
 
-/// Where calls come from.
+/// The origin of admin requests, which determines how they are authenticated.
 #[derive(Clone)]
 pub(crate) enum Source {
-    /// Each request is signed.
+    /// The admin port, where each request carries a signature.
     AdminPort,
-    /// A client that was authenticated in another protocol.
+    /// A client that another protocol has already authenticated.
     Client(Access),
-    /// Another node has admitted them. They are not passed on again in this broker group.
+    /// A peer that has already authorized the request. The request is not forwarded again within
+    /// this broker group.
     PeerPort,
-    /// They need no permission.
+    /// An internal request of this node, which needs no permission.
     ThisNode,
 }
 
-/// Where a call is carried out.
+/// The node that executes an admin request.
 #[derive(Clone, Copy)]
 enum At {
     Leader,
-    /// At the leader, once it sees everything that was acknowledged before.
+    /// The leader, after it has confirmed that it sees all previously acknowledged writes.
     ConfirmedLeader,
-    /// `Here` if the request says so, otherwise `ConfirmedLeader`.
+    /// `Here` if the flag from the request is set, and `ConfirmedLeader` otherwise.
     HereIf(bool),
-    /// At the node with this id.
+    /// The node with the given ID.
     Member(u64),
-    /// At this node; at the leader of another broker group if it is about that.
+    /// This node, or the leader of the target broker group if that is another group.
     AnyMember,
-    /// At this node, which must be in the broker group that it is about.
+    /// This node, which must belong to the target broker group.
     Here,
-    /// At this node, whatever broker group it names.
+    /// This node, regardless of the target broker group.
     Anywhere,
 }
 
-/// A row of the table, for one request `R` with the answer `A`.
+/// A row of the request table: the description of an admin method with request `R` and response
+/// `A`.
 struct Row<R, A> {
     name: &'static str,
     subject: fn(&R) -> Subject<'_>,
-    /// Another topic for which the operator needs the same permission. Empty: none.
+    /// Returns a second topic that requires the same permission, or an empty string.
     second_topic: fn(&R) -> &str,
     at: At,
-    /// Makes the same call at another node.
+    /// Forwards the request to another node.
     relay: fn(Other, Request<R>) -> BoxFuture<'static, Answer<A>>,
     carry_out: CarryOut<R, A>,
-    /// What other broker groups are told of, by its name.
-    tells: Option<(Kind, String)>,
+    /// The kind and name of the resource to sync to other broker groups after the request succeeds.
+    syncs: Option<(Kind, String)>,
 }
 
 impl<R, A> Row<R, A> {
-    /// One that says no more than what it does.
+    /// Creates a row that runs locally, names no resources and syncs nothing.
     fn new(name: &'static str, carry_out: CarryOut<R, A>) -> Self {
         Self {
             name,
             subject: |_| Subject::default(),
             second_topic: |_| "",
             at: At::Anywhere,
-            relay: |_, _| unreachable!("every node carries it out itself"),
+            relay: |_, _| unreachable!("a request that runs locally is never forwarded"),
             carry_out,
-            tells: None,
+            syncs: None,
         }
     }
 }
@@ -119,7 +124,8 @@ impl OperatorService {
         Self { node, source }
     }
 
-    /// Admits a call, has it carried out by the responsible node, and notes what was changed.
+    /// Authorizes a request, executes it on the responsible node, and writes changes to the audit
+    /// log.
     fn call<R, A>(&self, row: Row<R, A>, mut request: Request<R>) -> BoxFuture<'_, Answer<A>>
     where
         R: fmt::Debug + Send + Sync + 'static,
@@ -131,9 +137,9 @@ impl OperatorService {
                 return self.carry_out(row, request).await;
             };
             let (service, asked) = (self.clone(), format!("{:?}", request.get_ref()));
-            // A change is made and noted also when the operator no longer waits: a topic that is only half moved to another
-            // broker group takes no messages, and nobody may change something without a trace. With a timeout the leader
-            // would stop in the middle.
+            // A change must complete and be audited even if the client disconnects: a half-moved
+            // topic accepts no messages, and no change may bypass the audit log. Remove the
+            // timeout, which would make the leader abort midway.
             request.metadata_mut().remove("grpc-timeout");
             let made = raftmq_env::task::spawn(async move {
                 let answer = service.carry_out(row, request).await;
@@ -144,7 +150,8 @@ impl OperatorService {
         })
     }
 
-    /// Checks whether the operator may do this. Returns who it is; `None` for a node.
+    /// Authenticates and authorizes a request. Returns the caller's identity, or `None` if the
+    /// request comes from a node.
     async fn admit<R, A>(
         &self,
         row: &Row<R, A>,
@@ -172,29 +179,30 @@ impl OperatorService {
         Ok(Some(access))
     }
 
-    /// Whether a user can be created without signing in: only from this machine, while there is no super user.
+    /// Returns whether a user may be created without authentication, which requires a loopback
+    /// connection and that no super user exists yet.
     async fn is_first(&self, from: IpAddr) -> bool {
         if !from.to_canonical().is_loopback() || self.node.rules.borrow().has_super_user() {
             return false;
         }
-        // This node may not have applied yet what the leader has.
+        // Check with the leader, because this node's state may be stale.
         let own = Self::new(self.node.clone(), Source::ThisNode);
         let listed = own.list_users(Request::new(wire::ListUsersRequest::default())).await;
         let is_super = |user: &wire::User| user.is_super && !user.disabled;
         listed.is_ok_and(|listed| !listed.get_ref().users.iter().any(is_super))
     }
 
-    /// Carries out a call here, or passes it on to the node that is responsible.
+    /// Executes a request locally or forwards it to the responsible node.
     async fn carry_out<R, A>(&self, row: Row<R, A>, request: Request<R>) -> Answer<A> {
         let (node, own) = (&self.node, &self.node.config.broker_group);
         let named = raftmq_proto::header(request.metadata(), BROKER_GROUP_HEADER).to_owned();
         let is_foreign = !named.is_empty() && named != *own;
         let other = match row.at {
             At::Anywhere => None,
-            // The operator's next address may be there.
+            // `Unavailable` makes the CLI try its next address, which may be in the target group.
             At::Here | At::HereIf(true) | At::Member(_) if is_foreign => {
                 let text = format!(
-                    "this node belongs to broker group {own}: ask a node of {named} (--admin)"
+                    "this node is in broker group {own}; connect to a node of {named} (--admin)"
                 );
                 return Err(Status::unavailable(text));
             }
@@ -211,13 +219,13 @@ impl OperatorService {
             return relayed(row.name, (row.relay)(other, request).await);
         }
         if matches!(row.at, At::HereIf(true)) && node.raft.is_quarantined() {
-            return Err(Status::unavailable("this node is rebuilding its state: ask another node"));
+            return Err(Status::unavailable("this node is rebuilding its state; use another node"));
         }
         if matches!(row.at, At::ConfirmedLeader | At::HereIf(false)) {
             node.raft.confirm_leadership().await.map_err(Status::unavailable)?;
         }
         let mut response = Response::new((row.carry_out)(node, request.into_inner()).await?);
-        if let Some((kind, name)) = row.tells {
+        if let Some((kind, name)) = row.syncs {
             let missing = definitions::spread(node, kind, &name).await.join(",");
             if let (false, Ok(missing)) = (missing.is_empty(), missing.parse()) {
                 response.metadata_mut().insert(MISSING_HEADER, missing);
@@ -226,18 +234,18 @@ impl OperatorService {
         Ok(response)
     }
 
-    /// The leader of another broker group.
+    /// Returns an admin client for the leader of another broker group.
     async fn leader_of(&self, name: &str) -> Result<Other, Status> {
         let others = self.node.other_broker_groups(Default::default()).await;
         let others = others.map_err(Status::failed_precondition)?;
         let broker_group = others.iter().find(|it| it.name == name);
         let leader = broker_group.and_then(|it| self.node.to_leader(it)).ok_or_else(|| {
-            Status::unavailable(format!("no name server knows the leader of broker group {name}"))
+            Status::unavailable(format!("no name server lists a leader for broker group {name}"))
         })?;
         Ok(AdminClient::new(leader).max_decoding_message_size(ANSWER_BYTES_MAX))
     }
 
-    /// Waits until a leader is known; `None` when it is this node.
+    /// Waits for a leader and returns a client for it, or `None` if this node is the leader.
     async fn leader_elsewhere(&self) -> Result<Option<Other>, Status> {
         let mut leadership = self.node.leadership.clone();
         let known = leadership.wait_for(|known| *known != Leadership::None);
@@ -247,12 +255,12 @@ impl OperatorService {
                 Leadership::Local { .. } | Leadership::None => return Ok(None),
             },
             Ok(Err(_)) | Err(_) => {
-                let text = "the broker group has no leader: a majority of its nodes must be up";
+                let text = "the broker group has no leader; a quorum of its nodes must be running";
                 return Err(Status::unavailable(text));
             }
         };
         if matches!(self.source, Source::PeerPort) {
-            return Err(Status::unavailable("leadership has just moved: try again"));
+            return Err(Status::unavailable("the leader has just changed; retry"));
         }
         let leader = self.node.to_peer(&address).ok_or_else(|| {
             Status::unavailable(format!("the leader's address {address:?} is invalid"))
@@ -260,7 +268,7 @@ impl OperatorService {
         Ok(Some(AdminClient::new(leader).max_decoding_message_size(ANSWER_BYTES_MAX)))
     }
 
-    /// A node of the group, by its id; `None` when it is this one.
+    /// Returns a client for the member with the given ID, or `None` if that is this node.
     fn elsewhere(&self, node_id: u64) -> Result<Option<Other>, Status> {
         if node_id == self.node.config.node_id {
             return Ok(None);
@@ -274,7 +282,8 @@ impl OperatorService {
     }
 }
 
-/// Names the broker group that cannot be asked now. Otherwise an operator would think that it is the group of this node.
+/// Prefixes an `Unavailable` error with the name of the remote broker group, so that it is not
+/// mistaken for an error of the local group.
 fn of_broker_group(name: &str, error: Status) -> Status {
     match error.code() {
         Code::Unavailable => {
@@ -284,28 +293,28 @@ fn of_broker_group(name: &str, error: Status) -> Status {
     }
 }
 
-/// What another node answered to a call. If the connection broke instead, or that node hangs, nobody knows whether it made
-/// a change.
+/// Maps the transport errors of a forwarded request. If the connection broke or the peer hung, the
+/// outcome of a change is unknown.
 fn relayed<T>(call: &'static str, answer: Answer<T>) -> Answer<T> {
     let status = match answer {
-        // What the other node itself says has no source.
+        // Only transport errors have a source; a status from the peer has none.
         Err(status) if status.source().is_some() => status,
         told => return told,
     };
     let mut causes = std::iter::successors(status.source(), |&error| error.source());
     if let Some(error) = causes.find(|error| error.is::<ConnectError>()) {
-        let text = format!("the responsible node cannot be reached: {error}");
+        let text = format!("the target node is unreachable: {error}");
         return Err(Status::unavailable(text));
     }
     if RequestName::Method(call).is_change() {
-        let text = "the responsible node stopped answering: before you try again, check whether a \
-                    change was made";
+        let text = "the target node stopped responding; check whether the change was applied \
+                    before retrying";
         return Err(Status::unknown(text));
     }
-    Err(Status::unavailable("the responsible node stopped answering: try again"))
+    Err(Status::unavailable("the target node stopped responding; retry"))
 }
 
-/// Why an operator was not admitted.
+/// Converts an authentication or authorization error into a gRPC status.
 pub(crate) fn refused(refusal: &Refusal) -> Status {
     let text = refusal.to_string();
     match refusal {
@@ -314,7 +323,8 @@ pub(crate) fn refused(refusal: &Refusal) -> Status {
     }
 }
 
-/// Notes in the audit log what an operator changed, or why the request failed: a change may have been made all the same.
+/// Writes an admin change to the audit log. `asked` describes the request, and `reason` is the
+/// error if it failed. Failures are logged too, because the change may still have been applied.
 pub(crate) fn note(access: &Access, asked: &str, reason: Option<&str>) {
     let Access { user, from, request, .. } = access;
     let user = user.as_deref().unwrap_or("nobody");
@@ -360,12 +370,12 @@ mod tests {
         let follower = OperatorService::new(Node { leadership, ..node.clone() }, Source::AdminPort);
         let create = wire::CreateTopicRequest { name: "t".to_owned(), ..Default::default() };
         let mut create = Request::new(create);
-        // The leader first has to be elected, which takes longer.
+        // The timeout expires before the leader is elected.
         create.set_timeout(Duration::from_millis(1));
         assert!(follower.create_topic(create).now_or_never().is_none());
         let created = node.until_applied(|state| state.topic("t").map(|topic| topic.record.id));
         let created = tokio::time::timeout(Duration::from_secs(30), created).await;
-        created.expect("the leader gave it up");
+        created.expect("the leader should complete the change");
         raft.shutdown().await;
     }
 }

@@ -1,4 +1,4 @@
-//! All calls of operators, a row for each.
+//! The table of all admin requests, with one row per method.
 
 use futures::future::BoxFuture;
 use raftmq_proto::raftmq as wire;
@@ -13,22 +13,25 @@ use crate::admin::backups::Parts;
 use crate::call::Subject;
 use crate::state::definitions::Kind;
 
-/// Hands the table to the macro `$each`.
+/// Invokes the macro `$each` with the table of admin requests.
 ///
-/// A row has the method of `admin.proto`, its request and its answer; then the function of `admin` that carries it out,
-/// and where ([`At`]). `about` names the fields with its topic and consumer group, for access control, and `also` a
-/// field with a second topic; `tells` what other broker groups are told of afterwards.
+/// A row lists the method of `admin.proto` with its request and response types, its handler in
+/// `crate::admin`, and the node that executes it ([`At`]). It may end with these clauses:
+///
+/// - `about`: the request fields that name the topic and consumer group, for access control.
+/// - `also`: a request field that names a second topic.
+/// - `syncs`: the resource to sync to other broker groups afterwards.
 macro_rules! operator_calls {
     ($each:ident) => {
         $each! {
             create_topic(CreateTopicRequest) -> Topic
-                { topics::create, Leader, about topic(name), tells Topic(name) }
+                { topics::create, Leader, about topic(name), syncs Topic(name) }
             update_topic(UpdateTopicRequest) -> Topic
-                { topics::update, Leader, about topic(name), tells Topic(name) }
+                { topics::update, Leader, about topic(name), syncs Topic(name) }
             delete_topic(DeleteTopicRequest) -> DeleteTopicResponse
-                { topics::delete, Leader, about topic(name), tells Topic(name) }
+                { topics::delete, Leader, about topic(name), syncs Topic(name) }
             undelete_topic(UndeleteTopicRequest) -> Topic
-                { topics::undelete, ConfirmedLeader, about topic(name), also (deleted_name), tells Topic(name) }
+                { topics::undelete, ConfirmedLeader, about topic(name), also (deleted_name), syncs Topic(name) }
             list_topics(ListTopicsRequest) -> ListTopicsResponse { topics::list, HereIf(this_node) }
             describe_topic(DescribeTopicRequest) -> DescribeTopicResponse
                 { topics::describe, HereIf(this_node), about topic(name) }
@@ -36,11 +39,11 @@ macro_rules! operator_calls {
                 { lite::list, HereIf(this_node), about topic(topic) }
 
             create_group(CreateGroupRequest) -> ConsumerGroup
-                { groups::create, Leader, about group(name), tells ConsumerGroup(name) }
+                { groups::create, Leader, about group(name), syncs ConsumerGroup(name) }
             update_group(UpdateGroupRequest) -> ConsumerGroup
-                { groups::update, Leader, about group(name), tells ConsumerGroup(name) }
+                { groups::update, Leader, about group(name), syncs ConsumerGroup(name) }
             delete_group(DeleteGroupRequest) -> DeleteGroupResponse
-                { groups::delete, Leader, about group(name), tells ConsumerGroup(name) }
+                { groups::delete, Leader, about group(name), syncs ConsumerGroup(name) }
             list_groups(ListGroupsRequest) -> ListGroupsResponse { groups::list, HereIf(this_node) }
             describe_group(DescribeGroupRequest) -> DescribeGroupResponse
                 { groups::describe, HereIf(this_node), about group(name) }
@@ -52,7 +55,8 @@ macro_rules! operator_calls {
                 { dead_letters::redrive, ConfirmedLeader, about of(topic, group) }
             purge_dead_letters(DeadLettersRequest) -> DeadLettersResponse
                 { dead_letters::purge, ConfirmedLeader, about group(group) }
-            // Without a name it lists those of all topics, which needs a policy for all topics.
+            // An empty topic name lists the transactions of all topics, which requires a policy
+            // that covers all topics.
             list_transactions(ListTransactionsRequest) -> ListTransactionsResponse
                 { transactions::list, ConfirmedLeader, about topic(topic) }
             peek_messages(PeekMessagesRequest) -> PeekMessagesResponse
@@ -74,14 +78,14 @@ macro_rules! operator_calls {
             list_losses(ListLossesRequest) -> ListLossesResponse { losses::list, ConfirmedLeader }
             accept_loss(AcceptLossRequest) -> ListLossesResponse { losses::accept, ConfirmedLeader }
 
-            create_user(CreateUserRequest) -> User { users::create, Leader, tells User(name) }
-            update_user(UpdateUserRequest) -> User { users::update, Leader, tells User(name) }
-            delete_user(DeleteUserRequest) -> DeleteUserResponse { users::delete, Leader, tells User(name) }
+            create_user(CreateUserRequest) -> User { users::create, Leader, syncs User(name) }
+            update_user(UpdateUserRequest) -> User { users::update, Leader, syncs User(name) }
+            delete_user(DeleteUserRequest) -> DeleteUserResponse { users::delete, Leader, syncs User(name) }
             list_users(ListUsersRequest) -> ListUsersResponse { users::list, HereIf(this_node) }
-            update_policies(UpdatePoliciesRequest) -> User { users::update_policies, Leader, tells User(user) }
+            update_policies(UpdatePoliciesRequest) -> User { users::update_policies, Leader, syncs User(user) }
 
             note_backup(NoteBackupRequest) -> NoteBackupResponse { backups::note, Leader }
-            // Answers in parts, from the node that is asked.
+            // Server-streaming methods, which run on the node that receives the request.
             [
                 begin_backup(BeginBackupRequest) -> BeginBackupStream(BackupSource) { backups::begin }
                 read_backup_file(ReadSnapshotFileRequest) -> ReadBackupFileStream(SnapshotFileChunk) { backups::read_file }
@@ -92,30 +96,30 @@ macro_rules! operator_calls {
 }
 pub(crate) use operator_calls;
 
-/// Makes a method of each row.
+/// Generates a service method for each row of the table.
 macro_rules! methods {
     (
         $($call:ident($request:ident) -> $answer:ident {
             $file:ident::$function:ident, $at:ident $(($which:ident))?
-            $(, about $about:ident($($field:ident),+))? $(, also ($also:ident))? $(, tells $kind:ident($name:ident))?
+            $(, about $about:ident($($field:ident),+))? $(, also ($also:ident))? $(, syncs $kind:ident($name:ident))?
         })*
         [$($read:ident($of:ident) -> $stream:ident($part:ident) { $in_file:ident::$reader:ident })*]
     ) => {
         impl OperatorService {
             $(pub(crate) fn $call(&self, request: Request<wire::$request>) -> BoxFuture<'_, Answer<wire::$answer>> {
                 let row = Row::<wire::$request, wire::$answer> {
-                    $(subject: |asked| Subject::$about($(&asked.$field),+),)?
-                    $(second_topic: |asked| asked.$also.as_str(),)?
+                    $(subject: |message| Subject::$about($(&message.$field),+),)?
+                    $(second_topic: |message| message.$also.as_str(),)?
                     at: At::$at $((request.get_ref().$which))?,
                     relay: |mut other, request| Box::pin(async move { other.$call(request).await }),
-                    $(tells: Some((Kind::$kind, request.get_ref().$name.clone())),)?
-                    ..Row::new(stringify!($call), |node, asked| Box::pin(admin::$file::$function(node, asked)))
+                    $(syncs: Some((Kind::$kind, request.get_ref().$name.clone())),)?
+                    ..Row::new(stringify!($call), |node, message| Box::pin(admin::$file::$function(node, message)))
                 };
                 self.call(row, request)
             })*
 
             $(pub(crate) fn $read(&self, request: Request<wire::$of>) -> BoxFuture<'_, Answer<Parts<wire::$part>>> {
-                let row = Row::new(stringify!($read), |node, asked| Box::pin(admin::$in_file::$reader(node, asked)));
+                let row = Row::new(stringify!($read), |node, message| Box::pin(admin::$in_file::$reader(node, message)));
                 self.call(Row { at: At::Here, ..row }, request)
             })*
         }

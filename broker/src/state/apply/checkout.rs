@@ -1,4 +1,5 @@
-//! Handing messages out: what the leader chose is recorded, as far as it still holds.
+//! The pop command, which records the deliveries that the leader selected, provided that they are
+//! still valid.
 
 use std::iter;
 
@@ -48,15 +49,16 @@ impl Step<'_> {
         Ok(CommandReply::CheckedOut(granted))
     }
 
-    /// A group begins to consume a queue where it was made to, or at the first message. Written down at once: the beginning
-    /// must not move with what retention does later.
+    /// Creates a group's missing cursors in a topic, at the group's configured start position or,
+    /// with `from_first`, at the first message. The cursors are persisted immediately, so that
+    /// later retention cannot change the start position.
     pub(super) fn begin_consumption(
         &mut self,
         state: &mut State,
         ids: (u32, u32),
         from_first: bool,
     ) {
-        // In lite topics it begins when one of its clients subscribes.
+        // A lite topic's cursor is created when a client subscribes to it.
         let topic = state.topics.get(&ids.1).filter(|topic| !topic.is_lite());
         let queues = topic.map_or(&[][..], |topic| &topic.queues);
         let begun = state.consumptions.get(&ids).map_or(0, |it| it.queues.len());
@@ -75,7 +77,7 @@ impl Step<'_> {
         }
     }
 
-    /// Where a group that begins at `start` begins in a queue.
+    /// Resolves a start position to an offset in a queue.
     pub(super) fn start_offset(
         &self,
         topic_id: u32,
@@ -86,7 +88,8 @@ impl Step<'_> {
         match start.kind() {
             wire::start::Kind::First => queue.min,
             wire::start::Kind::Last => queue.max,
-            // What this entry stored is not in the tables yet, but no message is of the future.
+            // This entry's messages are not in the store yet, but no message has a future
+            // timestamp.
             wire::start::Kind::Timestamp if start.timestamp_ms > self.time_ms => queue.max,
             wire::start::Kind::Timestamp => {
                 let first = |from, to| self.first_index_entry(topic_id, queue_id, from, to);
@@ -95,8 +98,9 @@ impl Step<'_> {
         }
     }
 
-    /// Messages that are out already, where the same attempt asks again since its answer got lost: no further delivery is
-    /// counted. Then messages whose time ran out, delivered once more, and those that were held back until now.
+    /// Pops messages that the cursor has already passed. First come in-flight messages for a
+    /// request that is retried after a lost response; these keep their attempt number. Then come
+    /// expired and deferred messages.
     fn check_out_again(
         &mut self,
         state: &mut State,
@@ -115,15 +119,16 @@ impl Step<'_> {
                 false => handover.again(it),
             });
             let Some(record) = record else { continue };
-            // The one before it may have gone to somebody else since.
+            // Its predecessor in the message group may have been delivered to another consumer
+            // since.
             if self.is_its_turn(state, ids, part.queue_id, offset, record.message_group_hash) {
                 self.grant(state, ids, (part.queue_id, offset), record, granted);
             }
         }
     }
 
-    /// Messages never handed out. The leader reserved them in order; a checkout that does not begin
-    /// at the cursor was overtaken by a change of leader and hands out nothing.
+    /// Pops messages that were never delivered. The leader reserves them in order, so a pop that
+    /// does not start at the cursor was superseded by a leader change and delivers nothing.
     fn check_out_new(
         &mut self,
         state: &mut State,
@@ -139,10 +144,10 @@ impl Step<'_> {
         if progress.next_offset != part.from_offset {
             return;
         }
-        assert!(part.next_offset > part.from_offset, "a checkout moves a cursor back: {part:?}");
+        assert!(part.next_offset > part.from_offset, "a pop must not move the cursor back: {part:?}");
         progress.next_offset = part.next_offset;
         self.wake_after_split(state, ids.1, (part.queue_id, part.from_offset));
-        // Messages that were taken out after the leader chose them are gone.
+        // Skip messages that were removed after the leader selected them.
         let queue = state.topics.get(&ids.1).and_then(|it| it.queue(part.queue_id));
         let holes = queue.is_some_and(|queue| queue.holes);
         let key_of = |offset| keys::offset_key(table::INDEX, &[ids.1, part.queue_id], offset);
@@ -160,8 +165,9 @@ impl Step<'_> {
         self.put_progress(state, ids, part.queue_id);
     }
 
-    /// Whether everything before it in its message group is consumed, or goes out with this checkout.
-    /// Looked at here and not only by the leader, who chose before other commands of consumers.
+    /// Returns whether all earlier messages of the message group are consumed or delivered by this
+    /// same pop. The leader's own check is not sufficient, because other consumer commands may have
+    /// been applied since.
     fn is_its_turn(
         &self,
         state: &State,
@@ -228,7 +234,7 @@ impl Step<'_> {
         if state::is_lite(queue_id) {
             self.lite.push((ids.1, queue_id));
         } else if has_next {
-            // Somebody may wait for the next one of its message group.
+            // A consumer may be waiting for the next message of the message group.
             self.stored.push((ids.1, queue_id));
         } else {
             self.wake_after_split(state, ids.1, (queue_id, offset));
@@ -236,14 +242,15 @@ impl Step<'_> {
     }
 }
 
-/// Messages that this checkout hands out or holds back, in queue order: offset, hash of the message group, whether it
-/// is to be handed out.
+/// Returns the new messages that a pop delivers or defers, in queue order, as (offset, message
+/// group hash, whether to deliver).
 fn passed(part: &wire::QueueCheckout) -> Vec<(u64, u64, bool)> {
     let held = (&part.held, &part.held_message_groups, false);
     let taken = (&part.taken, &part.taken_message_groups, true);
     let mut passed = Vec::with_capacity(part.held.len() + part.taken.len());
     for (offsets, groups, is_taken) in [held, taken] {
-        // Without message groups the list of their hashes may be shorter.
+        // The list of hashes may be shorter than the list of offsets if there are no message
+        // groups.
         let groups = groups.iter().copied().chain(iter::repeat(0));
         passed.extend(offsets.iter().zip(groups).map(|(offset, group)| (*offset, group, is_taken)));
     }

@@ -1,12 +1,14 @@
-//! Compacted topics: of each key they keep the newest message.
+//! Compacted topics, which keep only the latest message for each key.
 //!
-//! Such a message has a timer, as what waits has, and so retention rewrites its record before deleting its segment. The
-//! timer of a deletion is due some time later, and then the key is forgotten; all others are never due.
+//! Each live message has a timer, like a delayed message, so retention relocates its record before
+//! deleting the segment. The timer of a tombstone fires after a grace period and removes the key.
+//! All other timers never fire.
 //!
-//! A consumer that has a message when it is replaced may still acknowledge it. Otherwise the delivery ends with its
-//! invisible time: looking for it here would take longer the more groups there are.
+//! A consumer may still acknowledge a message that was replaced while in flight. Otherwise the
+//! delivery ends with its invisible time, because removing it on replacement would take time
+//! proportional to the number of consumer groups.
 //!
-//! Not here: a message without a key is refused when it is sent (`produce::send`).
+//! `produce::send` rejects messages without a key before they reach the state machine.
 
 use raftmq_proto::raftmq as wire;
 
@@ -18,7 +20,8 @@ use super::table;
 use crate::state::DELETION_KEPT_MS;
 
 impl Step<'_> {
-    /// Stores a message in place of the older one with its key.
+    /// Appends a message and removes the previous message with the same key. Returns the new queue
+    /// ID and offset.
     pub(super) fn store_newest(
         &mut self,
         state: &mut State,
@@ -51,7 +54,8 @@ impl Step<'_> {
         Some((queue_id, offset))
     }
 
-    /// The time of a deletion is over.
+    /// Removes a key and its latest message, for example when its tombstone expires. Does nothing
+    /// if the timer does not belong to a compacted topic.
     pub(super) fn forget_key(&mut self, state: &mut State, record: &wire::TimerRecord) {
         let Some(newest) = record.newest else { return };
         let message_group_hash = IndexEntry::decode(&record.entry).message_group_hash;
@@ -59,7 +63,7 @@ impl Step<'_> {
         self.remove_newest(state, record);
     }
 
-    /// A message goes that was the newest of its key.
+    /// Removes a compacted message from its queue.
     fn remove_newest(&mut self, state: &mut State, record: &wire::TimerRecord) {
         let Some(newest) = record.newest else { return };
         let place = [record.topic_id, record.queue_id];
@@ -67,7 +71,7 @@ impl Step<'_> {
         self.count_newest(state, record, false);
     }
 
-    /// Counts a message that comes, or one that goes.
+    /// Updates the queue's statistics for an added or removed message.
     fn count_newest(&mut self, state: &mut State, record: &wire::TimerRecord, comes: bool) {
         let topic = state.kept_topic_mut(record.topic_id);
         let Some(queue) = topic.and_then(|topic| topic.queue_mut(record.queue_id)) else { return };
@@ -85,8 +89,8 @@ impl Step<'_> {
         self.put_queue(record.topic_id, record.queue_id, queue);
     }
 
-    /// A message of this message group, which is a key here, is to be held back for a group of consumers. What is held
-    /// back already may have been replaced by it, and goes.
+    /// Drops the deferred message of a message group (here, a key) if compaction has replaced it.
+    /// Call this before deferring a newer message with the same key.
     pub(super) fn forget_replaced(
         &mut self,
         state: &mut State,

@@ -1,4 +1,5 @@
-//! Messages whose attempts are used up, and how they come back or go for good.
+//! Commands that move a message to the dead-letter topic, redrive it to its original topic, or
+//! discard it.
 
 use raftmq_proto::names;
 use raftmq_proto::raftmq as wire;
@@ -20,7 +21,7 @@ impl Step<'_> {
         let ids = (receipt.group_id, receipt.topic_id);
         let group = state.groups.get(&ids.0).ok_or(Rejection::GroupNotFound)?.clone();
         let is_given_up = match command.exhausted {
-            // The leader may have been overtaken by another delivery.
+            // The message may have been redelivered since the leader proposed this command.
             true => {
                 state.delivery(&receipt).is_some_and(|it| it.is_given_up(command, self.time_ms))
             }
@@ -58,7 +59,8 @@ impl Step<'_> {
             let to = state.topics.get(&redriven.to_topic_id);
             let lite = state::is_lite(redriven.to_queue_id);
             let is_gone = |to: &Topic| {
-                // To another broker group, after the leader looked: nobody would read it here.
+                // If the topic moved to another broker group after the leader checked it, no
+                // consumer would read the message here.
                 to.moved_to != 0 || lite && to.queue(redriven.to_queue_id).is_none()
             };
             if to.is_none_or(is_gone) {
@@ -86,7 +88,8 @@ impl Step<'_> {
         Ok(CommandReply::Moved { count })
     }
 
-    /// Takes a message out of its queue, and from the clients that hold it.
+    /// Removes a single message from its queue, together with its deliveries in all consumer
+    /// groups.
     pub(super) fn take_out(
         &mut self,
         state: &mut State,
@@ -96,7 +99,7 @@ impl Step<'_> {
     ) -> Option<IndexEntry> {
         let queue = state.kept_topic_mut(topic_id)?.queue_mut(queue_id)?;
         if offset < queue.min {
-            // Trimmed, perhaps by this very entry.
+            // The message was trimmed, possibly by this same entry.
             return None;
         }
         let key = keys::offset_key(table::INDEX, &[topic_id, queue_id], offset);
@@ -105,7 +108,8 @@ impl Step<'_> {
         if entry.requeued_index.is_some() {
             self.unset(keys::moved_key(entry.log_index, topic_id, queue_id, offset));
         }
-        // The last index entry tells a starting node where the queue ends; this may have been it.
+        // Persist the bounds: loading derives the end of a queue from its last index entry, which
+        // may be the one just removed.
         queue.holes = true;
         let queue = *queue;
         self.put_queue(topic_id, queue_id, queue);

@@ -1,5 +1,9 @@
-//! Commands that create, change or delete what all broker groups of a cluster have. Of what two groups did, the later
-//! counts, in whatever order it arrives. A deletion from another group counts only for the id that it names.
+//! Conflict resolution for commands that change cluster-wide metadata: topics, consumer groups and
+//! users.
+//!
+//! If two broker groups change the same object, the last writer wins, regardless of the order of
+//! arrival. A deletion from another broker group affects only the object with the unique ID that it
+//! names.
 
 use std::sync::Arc;
 
@@ -22,15 +26,15 @@ use crate::state::definitions::is_deleted;
 use crate::state::definitions::newest_ms;
 use crate::state::definitions::with_deletion;
 
-/// What a command does to a topic, consumer group or user.
+/// The effect of a command on a topic, consumer group or user.
 enum Change {
     Put,
     Delete,
 }
 
 impl Step<'_> {
-    /// Applies a command and records when it changed a shared definition. A command without times
-    /// takes effect at the time of its entry.
+    /// Applies a command and, if it changes shared metadata, records the new version. A command
+    /// without a version takes effect at the timestamp of its entry.
     pub(super) fn carry_out_at(&mut self, state: &mut State, command: Command) -> Outcome {
         let (command, given) = match command {
             Command::At(command, given) => (*command, given),
@@ -41,7 +45,7 @@ impl Step<'_> {
         };
         let is_from_here = newest_ms(&given) == 0;
         if !is_shared(state, &key, &command) {
-            // Other groups have no part in it.
+            // The object is local to this broker group, so ignore changes from other groups.
             if !is_from_here {
                 return Ok(CommandReply::Done);
             }
@@ -57,7 +61,7 @@ impl Step<'_> {
         let now_ms = self.time_ms.max(newest_ms(&known).saturating_add(1));
         let or_now = |time_ms: u64| if time_ms == 0 { now_ms } else { time_ms };
         let (created_ms, changed_ms) = (or_now(given.created_ms), or_now(given.changed_ms));
-        // Another group has created the same name independently.
+        // Detects that another broker group has independently created an object with the same name.
         let is_namesake = given.created_ms > 0 && given.id != known.id && is_update(&command);
         let times = match (change, is_here) {
             (Change::Delete, _) => {
@@ -89,7 +93,7 @@ impl Step<'_> {
                 }
                 wire::Times { id, changed_ms, ..known }
             }
-            // Deleted since.
+            // The object was deleted after this version was created.
             (Change::Put, false) if is_deleted(&known, given.id, created_ms) => {
                 return Ok(CommandReply::Done);
             }
@@ -100,7 +104,8 @@ impl Step<'_> {
             _ => 0,
         };
         let reply = self.carry_out(state, command)?;
-        // Until it has all queues it differs from that of the other group, so that a new leader adds the rest.
+        // Keep the old version until the topic has all its queues. The mismatch with the other
+        // broker group makes a new leader add the remaining queues.
         if !matches!(&reply, CommandReply::Topic(topic) if topic.queue_count < queue_count) {
             self.put_times(state, key, times);
         }
@@ -117,7 +122,7 @@ impl Step<'_> {
         }
     }
 
-    /// Writes the random id into the record of a topic, if the topic exists.
+    /// Stores the cluster-wide unique ID in the record of a topic, if the topic exists.
     fn set_uid(&mut self, state: &mut State, name: &str, uid: u64) {
         let Some(id) = state.topic_ids.get(name).copied() else { return };
         if let Some(topic) = state.topics.get_mut(&id).filter(|topic| topic.record.uid != uid) {
@@ -126,7 +131,7 @@ impl Step<'_> {
         }
     }
 
-    /// Records the cluster of this broker group. The first id stays for good.
+    /// Records the cluster that this broker group belongs to. The first ID is permanent.
     pub(super) fn join_cluster(&mut self, state: &mut State, cluster_id: u64) -> CommandReply {
         if state.cluster_id == 0 {
             state.cluster_id = cluster_id;
@@ -135,8 +140,8 @@ impl Step<'_> {
         CommandReply::Done
     }
 
-    /// Notes whether producers are to leave this broker group, and which group stores new messages of a topic. The topic
-    /// does not move while it has messages here that are not consumed.
+    /// Records whether this broker group is draining, and which broker group stores new messages of
+    /// a topic. A topic does not move while it has unconsumed messages in this group.
     pub(super) fn drain(&mut self, state: &mut State, command: &wire::Drain) -> CommandReply {
         let wire::Drain { draining, topic_id, to_broker_group_id } = *command;
         let mut is_new = std::mem::replace(&mut state.is_draining, draining) != draining;
@@ -158,7 +163,8 @@ impl Step<'_> {
     }
 }
 
-/// `None`: no command of that kind.
+/// Returns the object that a command changes and the kind of change, or `None` if it is not a
+/// metadata command.
 fn changed(command: &Command) -> Option<(Key, Change)> {
     use Change::{Delete, Put};
     let (kind, name, change) = match command {
@@ -176,7 +182,7 @@ fn changed(command: &Command) -> Option<(Key, Change)> {
     Some(((kind, name.clone()), change))
 }
 
-/// Whether a command changes something that exists.
+/// Returns whether a command modifies an existing object.
 fn is_update(command: &Command) -> bool {
     match command {
         Command::UpdateTopic(_) | Command::UpdateGroup(_) => true,

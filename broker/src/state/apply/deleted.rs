@@ -1,7 +1,10 @@
-//! What deleted topics and consumer groups leave behind. There may be very much of it: each entry removes some, and the
-//! leader writes entries until nothing is left.
+//! Incremental garbage collection of the consumer state of deleted topics and consumer groups.
 //!
-//! Invariant: no command finds any of it, so neither an answer nor the state hash depends on when it goes.
+//! This state can be very large, so each log entry removes a part of it, and the leader keeps
+//! proposing entries until none is left.
+//!
+//! Invariant: no command can observe the garbage, so neither replies nor the state hash depend on
+//! when it is removed.
 
 use super::State;
 use super::Step;
@@ -9,13 +12,15 @@ use super::keys;
 use super::table;
 use crate::state::Consumption;
 
-/// After this many keys an entry removes no further consumption. Each counts as [`KEYS_MIN`] at least.
+/// The number of keys after which an entry stops removing consumer states. Each state counts as at
+/// least [`KEYS_MIN`] keys.
 const KEYS_REMOVED_MAX: usize = 1000;
 const KEYS_MIN: usize = 5;
-/// A consumption with more keys is deleted with one range in each table. Not smaller ones, of which there may be thousands:
-/// every range tombstone slows later reads of the tables.
+/// A consumer state with more keys than this is removed with one range deletion per table. Smaller
+/// states use point deletions, because there may be thousands of them and every range tombstone
+/// slows later reads.
 const KEYS_DELETED_SINGLY_MAX: usize = 2000;
-/// The tables whose keys begin with the ids of a group and a topic.
+/// The tables whose keys start with a group ID and a topic ID.
 const CONSUMPTION_TABLES: [u8; 6] = [
     table::PROGRESS,
     table::INFLIGHT,
@@ -26,7 +31,7 @@ const CONSUMPTION_TABLES: [u8; 6] = [
 ];
 
 impl Step<'_> {
-    /// Removes a limited number of consumptions of deleted topics and groups.
+    /// Removes a bounded number of consumer states of deleted topics and groups.
     pub(super) fn remove_deleted(&mut self, state: &mut State) {
         let mut count = 0;
         while count < KEYS_REMOVED_MAX {
@@ -36,7 +41,8 @@ impl Step<'_> {
         }
     }
 
-    /// Deletes a consumption from the tables without changing the state hash. Returns how many keys it looked at.
+    /// Deletes a consumer state from the store without changing the state hash. Returns the number
+    /// of keys that it enumerated.
     fn delete_keys_of(&mut self, ids: (u32, u32), consumption: &Consumption) -> usize {
         let prefix = |table| keys::key(table, &[ids.0, ids.1]);
         let of_queue = |table, queue_id| keys::key(table, &[ids.0, ids.1, queue_id]);
@@ -51,7 +57,7 @@ impl Step<'_> {
             queue_ids.iter().map(move |id| keys::lite_subscription_key(ids, *id, client_id))
         });
         let locks = consumption.locks.keys().map(|queue_id| of_queue(table::LOCK, *queue_id));
-        // Cursors first: very many of them end the search.
+        // List the cursors first, so that a state with very many cursors reaches the limit early.
         let all = cursors.chain(inflight).chain(lite).chain(locks);
         let mut found = vec![prefix(table::SUBSCRIPTIONS)];
         found.extend(all.take(KEYS_DELETED_SINGLY_MAX));
@@ -74,12 +80,12 @@ impl Step<'_> {
 }
 
 impl State {
-    /// Whether later entries have something to remove.
+    /// Returns whether later entries still have garbage to remove.
     pub(crate) fn has_forgotten(&self) -> bool {
         self.consumptions.has_forgotten() || !self.deleted_parents.is_empty()
     }
 
-    /// Forgets up to `count` lite topics of a deleted topic.
+    /// Removes up to `count` lite topics of a purged topic from the retention index.
     pub(super) fn sweep_lite(&mut self, count: usize) {
         let Some((topic, from)) = self.deleted_parents.pop() else { return };
         let mut rest = topic.lite.each_from(from);
@@ -93,7 +99,8 @@ impl State {
         }
     }
 
-    /// After the tables were read: they may still have consumptions of deleted topics and groups.
+    /// Marks the consumer states of deleted topics and groups as garbage after loading, because the
+    /// store may still contain them.
     pub(in crate::state) fn find_deleted(&mut self) {
         for (group_id, topic_id) in Vec::from_iter(self.consumptions.iter().map(|(ids, _)| ids)) {
             if !self.topics.contains_key(&topic_id) {

@@ -1,4 +1,4 @@
-//! What consumers say about deliveries, and what the leader says about owners.
+//! Commands for in-flight messages: acknowledge, change the invisible time, renew and release.
 
 use raftmq_proto::raftmq as wire;
 
@@ -9,12 +9,13 @@ use super::State;
 use super::Step;
 use crate::state;
 
-/// How many deliveries, or subscriptions of a client that leaves, one command removes at most, so that its entry does
-/// not delay later ones for long.
+/// The maximum number of deliveries, or lite subscriptions of a disconnected client, that one
+/// command removes. The limit keeps one entry from delaying later entries for long.
 pub(crate) const RELEASED_MAX: usize = 1000;
 
 impl Step<'_> {
-    /// Whether the receipt names a delivery under way. `Ok(false)`: that message is consumed already.
+    /// Returns `Ok(true)` if the receipt is valid, `Ok(false)` if its message is already consumed,
+    /// and `ReceiptExpired` otherwise.
     pub(super) fn is_current(
         &self,
         state: &State,
@@ -62,7 +63,7 @@ impl Step<'_> {
             let ids = (receipt.group_id, receipt.topic_id);
             self.put_delivery(state, ids, receipt.queue_id, receipt.offset, record.into());
             if visible_at_ms.is_none() && state::is_lite(receipt.queue_id) {
-                // Another subscriber may have it.
+                // Another subscriber can now receive the message.
                 self.lite.push((receipt.topic_id, receipt.queue_id));
             }
         }

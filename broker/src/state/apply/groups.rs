@@ -1,4 +1,4 @@
-//! Consumer groups: made, changed and deleted, and with which filters their members receive.
+//! Commands that create, update and delete consumer groups and their subscriptions.
 
 use prost::Message;
 use raftmq_proto::names;
@@ -12,8 +12,8 @@ use super::Step;
 use super::keys;
 use super::table;
 
-/// Different filters of one group in one topic. What none of them wants is consumed, so each message
-/// is looked at with all of them.
+/// The maximum number of distinct filters per consumer group and topic. A message that matches no
+/// filter counts as consumed, so every message is evaluated against all of them.
 const SUBSCRIPTIONS_MAX: usize = 64;
 
 impl Step<'_> {
@@ -74,7 +74,7 @@ impl Step<'_> {
         state.groups.remove(&id);
         self.batch.delete(&keys::key(table::GROUP, &[id]));
         state.consumptions.delete_of_group(id);
-        // Messages that members of classic clients gave back: nobody else reads them.
+        // Also delete the retry topic of the group's remoting clients, which no other group reads.
         let name = names::retry_topic(&command.name);
         if state.topic_ids.contains_key(&name) {
             self.delete_topic(state, &wire::DeleteTopic { name })?;

@@ -1,12 +1,12 @@
-//! Messages that are held back: the cursor of a group has passed them, and they were not handed out yet.
+//! Deferred messages: a consumer group's cursor has passed them, but they are not delivered yet.
 //!
-//! Only the first held-back message of each message group is a delivery, and so in memory. Those held behind it are
-//! only in a table, and take its place one after the other: the memory that a blocked message group needs does not grow
-//! with its backlog.
+//! Only the first deferred message of each message group is tracked in memory as a delivery. Later
+//! ones are *blocked*: they exist only in the state store and are promoted one at a time. The
+//! memory that a stalled message group needs therefore does not grow with its backlog.
 //!
-//! Invariant: within a message group, held-back messages come after all that were handed out.
+//! Invariant: within a message group, deferred messages follow all delivered messages.
 //!
-//! Not here: lite topics, which hold back few messages, all of them as deliveries.
+//! Lite topics defer few messages and track all of them as deliveries.
 
 use raftmq_proto::raftmq as wire;
 
@@ -19,7 +19,7 @@ use crate::state;
 use crate::state::Delivery;
 
 impl Step<'_> {
-    /// Holds back a message that the cursor passes.
+    /// Defers a message that the cursor is passing.
     pub(super) fn hold_back(
         &mut self,
         state: &mut State,
@@ -43,8 +43,8 @@ impl Step<'_> {
         }
     }
 
-    /// The message at `offset` is no longer held back: the next one of its message group takes its place. Returns
-    /// whether there is one.
+    /// Promotes the next blocked message of a message group after the message at `offset` has
+    /// stopped being deferred. Returns whether there was a message to promote.
     pub(super) fn next_held_back(
         &mut self,
         state: &mut State,
@@ -83,7 +83,8 @@ impl Step<'_> {
         next.is_some()
     }
 
-    /// Whether the message of a receipt is held behind another one: a reset took it back, and nobody has it now.
+    /// Returns whether the message of a receipt is blocked. This happens when an offset reset has
+    /// revoked its delivery.
     pub(super) fn is_held_behind(&self, state: &State, receipt: &wire::Receipt) -> bool {
         let wire::Receipt { group_id, topic_id, queue_id, offset, .. } = *receipt;
         let ids = (group_id, topic_id);
@@ -98,7 +99,7 @@ impl Step<'_> {
             .is_some_and(|message_group_hash| self.get(&key(message_group_hash)).is_some())
     }
 
-    /// Forgets a message that was held behind another one, when it is removed from its queue.
+    /// Removes the row of a blocked message that is being removed from its queue.
     pub(super) fn forget_behind(
         &mut self,
         state: &mut State,

@@ -1,4 +1,4 @@
-//! Lite topics: made when they are first named, subscribed to by name, forgotten when nobody uses them.
+//! Commands that create lite topics on first use, update their subscriptions and expire idle ones.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +31,8 @@ impl Step<'_> {
         Ok(CommandReply::Done)
     }
 
-    /// All or nothing: a client over a quota changes nothing.
+    /// Updates a client's lite subscriptions atomically: if a quota would be exceeded, nothing
+    /// changes.
     pub(super) fn subscribe_lite(
         &mut self,
         state: &mut State,
@@ -73,7 +74,8 @@ impl Step<'_> {
                 let others = state.consumption(ids).lite.subscribers(queue_id).cloned();
                 let others: Vec<_> = others.collect();
                 if command.complete && !others.is_empty() {
-                    // It has not heard yet that another one took it.
+                    // The client is resending its full list and has not learned yet that another
+                    // client took over this lite topic.
                     continue;
                 }
                 for other in others {
@@ -99,11 +101,12 @@ impl Step<'_> {
     ) {
         state.consumptions.unsubscribe_lite(ids, client_id, queue_id);
         self.batch.delete(&keys::lite_subscription_key(ids, queue_id, client_id));
-        // Another subscriber may continue with it.
+        // Another subscriber may now be able to consume the lite topic.
         self.lite.push((ids.1, queue_id));
     }
 
-    /// Removes up to `count` subscriptions of a client that left. Returns how many it removed.
+    /// Removes up to `count` subscriptions of a disconnected client and returns how many it
+    /// removed.
     pub(super) fn leave_lite(&mut self, state: &mut State, client_id: &str, count: usize) -> usize {
         let known = state.consumptions.ids_of_client(client_id);
         let known = known.filter_map(|ids| Some((ids, state.consumptions.get(&ids)?)));
@@ -119,7 +122,7 @@ impl Step<'_> {
         subscribed.len()
     }
 
-    /// Forgets lite topics to which nobody subscribes, when they are as idle as the leader thought.
+    /// Removes the listed lite topics that are still idle and have no subscribers.
     pub(super) fn expire_lite(
         &mut self,
         state: &mut State,
@@ -159,7 +162,7 @@ impl Step<'_> {
             }
             let consumption = state.consumption(ids);
             consumption.lite.progress.remove(&queue_id);
-            // The parent's own queues may have offsets and locks.
+            // Keep the state if the parent's regular queues still have cursors or locks.
             if consumption.is_empty() {
                 state.consumptions.remove(ids);
             }
@@ -180,7 +183,8 @@ impl Step<'_> {
         }
     }
 
-    /// Writes what a lite topic is called, and when it was used: what its messages do not say.
+    /// Persists the name and last-use time of a lite topic, which cannot always be derived from its
+    /// messages.
     pub(super) fn put_lite(&mut self, state: &State, topic_id: u32, queue_id: u32) {
         let lite = state.kept_topic(topic_id).and_then(|topic| topic.lite.get(queue_id));
         let Some(lite) = lite else { return };
@@ -190,8 +194,8 @@ impl Step<'_> {
         self.batch.put(&key, &record.encode_to_vec());
     }
 
-    /// Where the group resumes in a lite topic: where it was, or where it was made to begin; a client
-    /// that starts a new subscription may say otherwise.
+    /// Positions the group's cursor in a lite topic for a new subscription. An explicit `start`
+    /// takes precedence, then an existing cursor, then the group's configured start position.
     fn begin_lite(
         &mut self,
         state: &mut State,
@@ -224,8 +228,8 @@ impl Step<'_> {
 }
 
 impl State {
-    /// Whether a lite topic may be forgotten: nobody subscribes to it, and it is empty and unused for an
-    /// hour, or was not sent to for as long as its parent keeps such.
+    /// Returns whether a lite topic can expire. It must have no subscribers, and either be empty
+    /// and unused for an hour or have received no message within the parent's expiration time.
     pub(crate) fn is_idle_lite(&self, topic: &Topic, queue_id: u32, time_ms: u64) -> bool {
         let Some(lite) = topic.lite.get(queue_id) else { return false };
         let Queue { min, max, .. } = lite.queue;
@@ -246,13 +250,13 @@ fn lite_parent(state: &State, topic_id: u32) -> Result<&Topic, Rejection> {
     }
 }
 
-/// Each name once that is not one of a lite topic yet.
+/// Returns the distinct names that do not belong to an existing lite topic.
 fn new_names<'a>(topic: &Topic, names: &'a [String]) -> BTreeSet<&'a String> {
     names.iter().filter(|name| topic.lite.id(name).is_none()).collect()
 }
 
 impl Topic {
-    /// Refuses `new` lite topics if they would exceed its quota.
+    /// Returns an error if adding `new` lite topics would exceed the topic's quota.
     pub(crate) fn check_lite_quota(&self, new: usize) -> Result<(), Rejection> {
         let quota = state::lite_topics_max(&self.record);
         match new > 0 && self.lite.len() + new > quota as usize {

@@ -1,4 +1,4 @@
-//! Queues that one member of a consumer group has for itself, so that it can read them in order.
+//! Exclusive queue locks, which let one member of a consumer group consume a queue in order.
 
 use prost::Message;
 use raftmq_proto::raftmq as wire;
@@ -12,7 +12,9 @@ use super::keys;
 use super::table;
 
 impl Step<'_> {
-    /// Gives a client each queue that nobody else has and that waits for no other queue, or takes them back.
+    /// Acquires or renews the requested locks for a client, or releases them if the duration is 0.
+    /// A queue cannot be acquired while another client holds it or while it waits for its parent
+    /// queue after a split.
     pub(super) fn lock_queues(&mut self, state: &mut State, command: &wire::LockQueues) -> Outcome {
         if !state.groups.contains_key(&command.group_id) {
             return Err(Rejection::GroupNotFound);
@@ -34,7 +36,7 @@ impl Step<'_> {
         let known = state.consumptions.get(&ids).and_then(|it| it.locks.get(&queue_id));
         let own = known.is_some_and(|known| known.client_id == command.client_id);
         let is_free = known.is_none_or(|known| known.until_ms <= self.time_ms);
-        // What was never locked needs no record that it is free.
+        // Releasing a lock that the client does not hold needs no record.
         if !own && (!is_free || command.duration_ms == 0) {
             return false;
         }

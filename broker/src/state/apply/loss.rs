@@ -1,7 +1,7 @@
-//! Accepted data loss: removes every reference to log entries of which no copy exists.
+//! Accepts data loss by removing every reference to log entries of which no copy exists.
 //!
-//! Afterwards no queue and no timer points into the lost range, so consumers, retention, tiered storage and backups need no
-//! special case. The offsets of the remaining messages do not change.
+//! Afterwards no queue or timer points into the lost range, so consumers, retention, tiered storage
+//! and backups need no special case. The offsets of the remaining messages do not change.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -25,10 +25,11 @@ use crate::state::command;
 use crate::state::command::Command;
 use crate::state::command::Release;
 
-/// The messages that one command has removed, by topic id and queue id.
+/// The messages that one command has removed.
 #[derive(Default)]
 struct Removed {
-    /// Their offsets, and the number of those that were not in the queue yet.
+    /// For each (topic ID, queue ID), the removed offsets and the number of removed messages that
+    /// were not enqueued yet.
     queues: BTreeMap<(u32, u32), (BTreeSet<u64>, u64)>,
     count: usize,
 }
@@ -41,7 +42,8 @@ impl Removed {
         self.count += 1;
     }
 
-    /// Returns one record for each run of consecutive offsets. Purged topics have lost nothing.
+    /// Returns one record for each run of consecutive offsets. Skips purged topics, whose messages
+    /// do not count as lost.
     fn records(&self, state: &State, accepted_ms: u64) -> Vec<wire::LossRecord> {
         let mut records = Vec::new();
         for (&(topic_id, queue_id), (offsets, waiting)) in &self.queues {
@@ -68,7 +70,8 @@ impl Removed {
 }
 
 impl Step<'_> {
-    /// Replies `Done` when the ranges are recorded as lost, and `Moved` if the leader must repeat the command.
+    /// Removes the messages in the lost ranges. Returns `CommandReply::Done` once the ranges are
+    /// recorded as lost, or `CommandReply::Moved` if the leader must repeat the command.
     pub(super) fn accept_loss(
         &mut self,
         state: &mut State,
@@ -106,7 +109,8 @@ impl Step<'_> {
         CommandReply::Done
     }
 
-    /// Removes the delayed messages, half messages and messages of compacted topics whose records are in `entries`.
+    /// Removes the delayed messages, half messages and compacted messages whose records are in
+    /// `entries`.
     fn lose_timers(
         &mut self,
         state: &mut State,
@@ -127,7 +131,8 @@ impl Step<'_> {
         }
     }
 
-    /// Returns the topic id, queue id and offset of the first `limit` messages whose records are in `entries`.
+    /// Returns the (topic ID, queue ID, offset) of up to `limit` messages whose records are in
+    /// `entries`.
     fn messages_in(
         &self,
         state: &State,
@@ -135,12 +140,12 @@ impl Step<'_> {
         limit: usize,
     ) -> Vec<(u32, u32, u64)> {
         let mut found = Vec::new();
-        // These were enqueued after their record was stored.
+        // First find the requeued messages, which were enqueued after their record was written.
         let moved = |index| keys::log_index_key(table::MOVED, index);
         self.scan(&moved(entries.start), &moved(entries.end), |key| {
             let (topic_id, queue_id, offset) =
                 (keys::u32_at(key, 9), keys::u32_at(key, 13), keys::u64_at(key, 17));
-            // The key outlives its message until the next trim.
+            // The row outlives its message until the next trim, so check the index entry.
             let entry = self.get(&keys::offset_key(table::INDEX, &[topic_id, queue_id], offset));
             let is_lost =
                 entry.is_some_and(|it| entries.contains(&IndexEntry::decode(&it).log_index));
@@ -148,7 +153,8 @@ impl Step<'_> {
             found.len() < limit
         });
         for (&topic_id, topic) in state.topics.iter().chain(&state.deleted_topics) {
-            // `first` may differ between replicas, but it is never later than the first message.
+            // The recorded head may differ between replicas, but it is never later than the first
+            // message.
             let may_have = |queue: &state::Queue| {
                 queue.min < queue.max && queue.first.enqueued_index < entries.end
             };
@@ -175,12 +181,13 @@ impl Step<'_> {
         found
     }
 
-    /// Adapts a command that follows entries which an offline recovery has skipped. Those may have assigned offsets and
-    /// ids, so the numbers in `command` may mean something else now. Returns `None` to ignore it.
+    /// Adapts a command that follows entries skipped by offline recovery. The skipped entries may
+    /// have assigned offsets and IDs, so the numbers in `command` may now mean something else.
+    /// Returns `None` if the command must be ignored.
     pub(super) fn after_gap(&mut self, state: &mut State, command: Command) -> Option<Command> {
         match command {
             Command::Send(send) => Some(Command::Send(self.address_by_name(state, send))),
-            // Without these, consumers get messages again, and none is skipped.
+            // Ignoring these commands can cause redeliveries but never skips a message.
             Command::Checkout(_)
             | Command::Ack(_)
             | Command::ChangeInvisible(_)
@@ -190,7 +197,7 @@ impl Step<'_> {
             | Command::CommitOffsets(_)
             | Command::Redrive(_)
             | Command::Discard(_)
-            // The retention of the new group decides again.
+            // The recovered broker group reevaluates retention itself.
             | Command::Trim(_)
             | Command::TrimQueues(_)
             | Command::ExpireLiteTopics(_) => None,
@@ -198,14 +205,15 @@ impl Step<'_> {
         }
     }
 
-    /// Directs `send` to the topic and lite topics that its records name, and creates those whose creation was skipped.
+    /// Redirects `send` to the topic and lite topics that its records name, creating any whose
+    /// creation was skipped.
     fn address_by_name(&mut self, state: &mut State, mut send: command::Send) -> command::Send {
         let record = |message: &command::NewMessage| {
             wire::Message::decode(message.record.clone()).unwrap_or_default()
         };
         let Some(first) = send.messages.first() else { return send };
         let wire::Message { topic: name, message_type, .. } = record(first);
-        // Retries and dead letters name the topic from which they came.
+        // Records in retry and dead-letter topics name their original topic instead.
         let is_meant =
             |topic: &state::Topic| topic.record.name == name || topic.record.name.starts_with('%');
         if !name.is_empty() && !state.kept_topic(send.topic_id).is_some_and(is_meant) {
@@ -225,7 +233,7 @@ impl Step<'_> {
                 tracing::warn!(
                     topic = name,
                     is_created = created.is_ok(),
-                    "a missing entry had created this topic"
+                    "recreating a topic that a missing log entry had created"
                 );
             }
             send.topic_id = state.topic(&name).map_or(send.topic_id, |topic| topic.record.id);

@@ -1,7 +1,15 @@
-//! Carrying out commands: the same on every replica, free of clocks, randomness and tasks.
+//! Applies committed commands to the state.
 //!
-//! A command that cannot be carried out is answered with a [`Rejection`] and changes nothing. Sends are here, each other
-//! subject is in a file of its own.
+//! [`Applier`] decodes each log entry and runs its commands in one `Step`, which collects their
+//! writes in a single state store batch. Applying is deterministic: results never depend on local
+//! clocks, randomness or task scheduling. An invalid command returns a [`Rejection`] and changes
+//! nothing.
+//!
+//! The applier holds the state's write lock for a whole entry, so commands bound their work and the
+//! leader repeats them as needed. Waiting consumers and other watchers are notified after the lock
+//! is released.
+//!
+//! This file handles sends. Each submodule handles one other family of commands.
 
 mod checkout;
 mod compacted;
@@ -68,27 +76,31 @@ use crate::state::command::Command;
 use crate::state::command::NewMessage;
 use crate::state::command::Release;
 
-/// Called after entries were applied, with (topic id, queue id) of queues that have messages which somebody may
-/// take, and of lite topics where a change lets somebody continue. Both are sorted. Must not wait.
+/// A callback that wakes waiting consumers after entries were applied. It must not block.
+///
+/// Both arguments are sorted lists of (topic ID, queue ID). The first lists regular queues that
+/// have deliverable messages. The second lists lite topics in which a change may unblock a
+/// consumer.
 pub type Wake = Box<dyn Fn(&[(u32, u32)], &[(u32, u32)]) + Send + Sync>;
 
-/// The broker's [`Apply`]: changes the shared state and wakes who waits for it.
+/// The broker's implementation of [`Apply`]. It updates the shared state and notifies waiters.
 pub struct Applier {
     state: Arc<SharedState>,
     wake: Wake,
     metadata: watch::Sender<()>,
     next_due: watch::Sender<u64>,
     rules: watch::Sender<Arc<Rules>>,
-    /// What [`Wake`] is to be told.
+    /// The regular queues and lite topics to pass to the next [`Wake`] call.
     stored: Vec<(u32, u32)>,
     lite: Vec<(u32, u32)>,
     is_metadata_changed: bool,
-    /// Whether an offline recovery has skipped entries that no source had. A running node never does.
+    /// Whether offline recovery has skipped entries that were missing from all sources. Never set
+    /// on a running node.
     has_skipped: bool,
 }
 
 impl Applier {
-    /// Applies to `state`.
+    /// Creates an applier that updates `state` and calls `wake` after applying entries.
     pub fn new(state: Arc<SharedState>, wake: Wake) -> Self {
         Self {
             state,
@@ -103,17 +115,19 @@ impl Applier {
         }
     }
 
-    /// Where to hear when the next timer is due, see [`State`]; `u64::MAX` without one.
+    /// Subscribes to the due time of the next timer, as Unix time in milliseconds. The value is
+    /// `u64::MAX` if there are no timers.
     pub fn next_due(&self) -> watch::Receiver<u64> {
         self.next_due.subscribe()
     }
 
-    /// Where users and their policies are. Reading them takes no lock of the state.
+    /// Subscribes to snapshots of the users and their policies, which can be read without the state
+    /// lock.
     pub(crate) fn rules(&self) -> watch::Receiver<Arc<Rules>> {
         self.rules.subscribe()
     }
 
-    /// Where to hear that topics or groups changed.
+    /// Subscribes to notifications of changes to topics and consumer groups.
     pub fn metadata(&self) -> watch::Receiver<()> {
         self.metadata.subscribe()
     }
@@ -130,7 +144,7 @@ impl Apply for Applier {
     ) -> Reply {
         let (time_ms, commands) = match command::decode_entry(body) {
             Ok(decoded) => decoded,
-            Err(error) => panic!("entry {}: {error}", position.index),
+            Err(error) => panic!("failed to decode log entry {}: {error}", position.index),
         };
         for command in &commands {
             if let Command::Trim(command) = command {
@@ -169,9 +183,9 @@ impl Apply for Applier {
         step.remove_deleted(&mut state);
         batch.put(&[table::COUNTERS, 1], &state.time_and_totals());
         self.is_metadata_changed |= state.revision != revision;
-        // Readers see the change in memory only when the tables have it too.
+        // Write before unlocking, so that readers never see a change that the store lacks.
         write(batch);
-        // Frees memory that no command reads.
+        // This only frees memory that no command reads, so it does not affect determinism.
         state.consumptions.sweep(RELEASED_MAX);
         state.sweep_lite(RELEASED_MAX);
         let gone = std::mem::take(&mut state.gone);
@@ -184,7 +198,7 @@ impl Apply for Applier {
 
     fn load(&mut self, store: &StateStore) {
         let loaded = State::load(store);
-        // To free what there was may take seconds.
+        // Dropping the previous state can take seconds, so do it outside the lock.
         let before = std::mem::replace(&mut *self.state.write(), loaded);
         drop(before);
         self.is_metadata_changed = true;
@@ -221,18 +235,19 @@ impl Apply for Applier {
 
 type Outcome = Result<CommandReply, Rejection>;
 
-/// The commands of one entry.
+/// The context in which the commands of one log entry are applied.
 struct Step<'a> {
     position: LogPosition,
     time_ms: u64,
     ordinal: u64,
     store: &'a StateStore,
     batch: &'a mut Batch,
-    /// What this entry wrote of what it may read again: the tables do not have it yet.
+    /// This entry's writes that later commands may read back, because the store does not have them
+    /// yet. `None` marks a deletion.
     written: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
-    /// Key prefixes of which this entry removed all keys.
+    /// The key prefixes under which this entry has deleted all keys.
     cleared: Vec<Vec<u8>>,
-    /// See [`Wake`].
+    /// The regular queues and lite topics to pass to [`Wake`].
     stored: &'a mut Vec<(u32, u32)>,
     lite: &'a mut Vec<(u32, u32)>,
 }
@@ -279,11 +294,12 @@ impl Step<'_> {
             Command::JoinCluster(command) => Ok(self.join_cluster(state, command.cluster_id)),
             Command::UndeleteTopic(command) => self.undelete_topic(state, command),
             Command::PurgeTopic(command) => Ok(self.purge_topic(state, command.topic_id)),
-            Command::At(..) => panic!("a command has times twice"),
+            Command::At(..) => panic!("versioned commands must not be nested"),
         }
     }
 
-    /// Each message comes into its queue, waits for its time, or waits for its transaction.
+    /// Stores each message that is not a duplicate: enqueues it, delays it, or keeps it as a half
+    /// message.
     fn send(&mut self, state: &mut State, send: command::Send) -> Outcome {
         let topic = state.topics.get(&send.topic_id).ok_or(Rejection::TopicNotFound)?;
         if topic.moved_to != 0 {
@@ -317,7 +333,7 @@ impl Step<'_> {
             tag_hash: message.tag_hash,
             message_group_hash: message.message_group_hash,
             stored_ms: self.time_ms,
-            // A classic consumer gave it up.
+            // Remoting consumers dead-letter a message by sending it to the dead-letter topic.
             dead_letter: state.topics.get(&topic_id).is_some_and(Topic::is_of_dead_letters),
             requeued_index: None,
         };
@@ -330,7 +346,8 @@ impl Step<'_> {
                 let timer = self.delay(state, topic_id, due_ms, entry, &message);
                 waiting(queue_id, Some(timer))
             }
-            // Its id is forgotten, the transaction is not: the first half message stays.
+            // The deduplication window has passed, but the transaction is still pending. Keep the
+            // original half message.
             Release::OnCommit(_) if self.is_pending(topic_id, &message.message_id) => {
                 return Ok(Sent { repeated: true, ..waiting(queue_id, None) });
             }
@@ -353,7 +370,8 @@ impl Step<'_> {
         Ok(sent)
     }
 
-    /// Where the message was stored, when its id was seen within the window.
+    /// Returns the result of the original send if the message ID is within the deduplication
+    /// window.
     fn sent_before(&self, topic_id: u32, message_id: &Bytes) -> Option<Sent> {
         let window_start = self.time_ms.saturating_sub(DEDUP_WINDOW_MS);
         let get = |key: &[u8]| self.get(key);
@@ -373,7 +391,7 @@ impl Step<'_> {
         self.set(keys::message_id_key(self.time_ms, topic_id, message_id), value);
     }
 
-    /// The value of `key`, with what this entry did to it.
+    /// Returns the value of `key`, taking this entry's own writes into account.
     fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
         match self.written.get(key) {
             Some(value) => value.clone(),
@@ -382,19 +400,19 @@ impl Step<'_> {
         }
     }
 
-    /// Writes what a later command of this entry may read.
+    /// Writes a key and makes the write visible to later commands of this entry.
     fn set(&mut self, key: Vec<u8>, value: Vec<u8>) {
         self.batch.put(&key, &value);
         self.written.insert(key, Some(value));
     }
 
-    /// Removes what a later command of this entry may read.
+    /// Deletes a key and makes the deletion visible to later commands of this entry.
     fn unset(&mut self, key: Vec<u8>) {
         self.batch.delete(&key);
         self.written.insert(key, None);
     }
 
-    /// Like [`Self::unset`], for all keys with this prefix.
+    /// Like [`Self::unset`], but deletes all keys with this prefix.
     fn unset_all(&mut self, prefix: Vec<u8>) {
         self.batch.delete_range(&prefix, &keys::end_of(&prefix));
         self.written.retain(|key, _| !key.starts_with(&prefix));
@@ -405,8 +423,8 @@ impl Step<'_> {
         self.cleared.iter().any(|prefix| key.starts_with(prefix))
     }
 
-    /// Calls `visit` with each key in `from..to` (`to` exclusive) until it returns `false`: first with the keys from
-    /// before this entry, then with those that this entry set.
+    /// Calls `visit` for each key in `from..to` until it returns `false`. Keys from the store come
+    /// first, followed by the keys that this entry has written.
     fn scan(&self, from: &[u8], to: &[u8], mut visit: impl FnMut(&[u8]) -> bool) {
         let mut goes_on = true;
         if !self.is_cleared(from) {
@@ -424,8 +442,8 @@ impl Step<'_> {
         }
     }
 
-    /// Calls `visit` with each index entry in `from..to` (`to` exclusive) that was there before this entry and still is,
-    /// until it says `false`.
+    /// Calls `visit` for each index entry in `from..to` until it returns `false`. Skips index
+    /// entries that this log entry has added or removed.
     fn index_entries(
         &self,
         (topic_id, queue_id): (u32, u32),
@@ -439,7 +457,8 @@ impl Step<'_> {
         });
     }
 
-    /// The first one of these.
+    /// Returns the first index entry in `from..to` that this log entry has neither added nor
+    /// removed.
     fn first_index_entry(
         &self,
         topic_id: u32,
@@ -460,7 +479,8 @@ impl Step<'_> {
         first
     }
 
-    /// Appends an index entry to a queue; the queue may be one of a topic that had more of them.
+    /// Appends an index entry to a queue and returns its queue ID and offset. A regular queue ID
+    /// wraps around, because it may come from a topic that had more queues.
     fn append_index_entry(
         &mut self,
         state: &mut State,
@@ -468,13 +488,13 @@ impl Step<'_> {
         queue_id: u32,
         entry: IndexEntry,
     ) -> Option<(u32, u64)> {
-        // Retention and searches by time rely on the order of each queue being that of the log.
+        // Retention and searches by time require each queue to be in log order.
         assert_eq!(
             entry.enqueued_index(),
             self.position.index,
-            "a message is enqueued out of log order"
+            "index entries must be enqueued in log order"
         );
-        // Delayed messages also come into a deleted topic, which may be restored.
+        // A deleted topic still receives delayed messages, because it may be restored.
         let topic = state.kept_topic_mut(topic_id)?;
         let lite = state::is_lite(queue_id);
         let queue_id = if lite { queue_id } else { queue_id % topic.queues.len() as u32 };
@@ -500,7 +520,7 @@ impl Step<'_> {
         Some((queue_id, offset))
     }
 
-    /// The same for a message with keys, by which it can be found from now on.
+    /// Appends an index entry to a queue and adds the message's keys to the key index.
     fn enqueue(
         &mut self,
         state: &mut State,
@@ -517,7 +537,8 @@ impl Step<'_> {
         Some(Sent { queue_id, offset, repeated: false, timer: None })
     }
 
-    /// The index entry of a message whose record lies elsewhere, as it comes into a queue now.
+    /// Returns `entry` updated for being enqueued by the current log entry. The record stays where
+    /// it was written.
     fn moved(&self, entry: IndexEntry) -> IndexEntry {
         IndexEntry { stored_ms: self.time_ms, requeued_index: Some(self.position.index), ..entry }
     }
@@ -534,12 +555,13 @@ impl Step<'_> {
     }
 
     fn update_manifest(&mut self, state: &State, update: wire::UpdateManifest) -> CommandReply {
-        // No segment expires while its messages are in their queues.
+        // A segment must not expire while queues still reference its messages.
         let expire_before = update.expire_before.min(state.trimmed_before);
         self.batch.update_manifest(wire::UpdateManifest { expire_before, ..update });
         CommandReply::Done
     }
 
+    /// Returns a value that is unique to the current command, for identifying its deliveries.
     fn nonce(&self) -> u64 {
         self.position.index * command::COMMANDS_MAX as u64 + self.ordinal
     }

@@ -1,4 +1,4 @@
-//! Cursors that an operator or a consumer moves.
+//! Commands that move cursors: offset resets by an admin and offset commits by consumers.
 
 use raftmq_proto::raftmq as wire;
 
@@ -12,8 +12,9 @@ use super::table;
 use crate::state;
 
 impl Step<'_> {
-    /// Resets cursors. What was out or held back in these queues is forgotten: its receipts end, and what lies after a new
-    /// cursor comes as if for the first time. Other queues begin when the group receives from them.
+    /// Resets the cursors of the listed queues. Their in-flight and deferred messages are
+    /// discarded: receipts become invalid, and messages after the new cursor are delivered as if
+    /// for the first time. Other queues get a cursor when the group first receives from them.
     pub(super) fn set_offsets(&mut self, state: &mut State, command: &wire::SetOffsets) -> Outcome {
         let ids = (command.group_id, command.topic_id);
         for (queue_id, offset) in within_queues(state, ids, &command.queues)? {
@@ -22,7 +23,8 @@ impl Step<'_> {
         Ok(CommandReply::Done)
     }
 
-    /// Moves cursors forward. What is out or held back in a queue stays as long as members are working on some of it.
+    /// Moves cursors forward. A queue keeps its in-flight and deferred messages as long as any of
+    /// them is still invisible.
     pub(super) fn commit_offsets(
         &mut self,
         state: &mut State,
@@ -32,7 +34,7 @@ impl Step<'_> {
         for (queue_id, offset) in within_queues(state, ids, &command.queues)? {
             let progress = state.consumption(ids).queue(queue_id);
             if offset < progress.next_offset {
-                // A later commit has overtaken it.
+                // A later commit has already moved the cursor further.
                 continue;
             }
             if progress.is_out(self.time_ms) {
@@ -61,7 +63,8 @@ impl Step<'_> {
         }
         state.consumptions.reset(ids, queue_id, offset);
         self.put_progress(state, ids, queue_id);
-        // A consumer that commits its offset blocks nobody.
+        // A plain offset commit does not count as a reset, so that it does not block other
+        // consumers.
         if offset < before || had_in_flight {
             state.consumption(ids).reset_at = self.position.index;
             self.stored.push((ids.1, queue_id));
@@ -73,7 +76,7 @@ impl Step<'_> {
         }
     }
 
-    /// Writes the cursor of a group in a queue, and how many messages are held behind others there.
+    /// Persists a group's cursor in a queue, together with its number of blocked messages.
     pub(super) fn put_progress(&mut self, state: &mut State, ids: (u32, u32), queue_id: u32) {
         let progress = state.consumption(ids).queue(queue_id);
         let mut value = progress.next_offset.to_be_bytes().to_vec();
@@ -84,7 +87,8 @@ impl Step<'_> {
     }
 }
 
-/// Queue ids and offsets, of the queues that exist, each as near as its queue allows.
+/// Returns the (queue ID, offset) pairs with each offset clamped to the bounds of its queue. Skips
+/// queues that do not exist.
 fn within_queues(
     state: &State,
     (group_id, topic_id): (u32, u32),

@@ -1,4 +1,4 @@
-//! What commands answer, and why some change nothing.
+//! The results and errors of applying a command.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -11,160 +11,165 @@ use serde::Serialize;
 
 use crate::state::IndexEntry;
 
-/// What one command answered.
+/// The result of applying one command.
 #[derive(Clone, Debug, PartialEq)]
 pub enum CommandReply {
-    /// Messages were stored, in the order of the command.
+    /// The messages were stored. The results are in the same order as the messages in the command.
     Sent(Vec<Sent>),
-    /// The topic that was made or changed.
+    /// The topic that was created or updated.
     Topic(wire::TopicRecord),
-    /// The group that was made or changed.
+    /// The consumer group that was created or updated.
     Group(wire::GroupRecord),
-    /// Messages that may be delivered.
+    /// The messages that the leader may now deliver to the consumer.
     CheckedOut(Vec<Granted>),
-    /// What was due has happened.
+    /// The due timers were fired.
     Fired(Fired),
-    /// The delayed message was taken back, now or before.
+    /// The delayed message was recalled by this command or an earlier one.
     Recalled {
-        /// Of the message.
+        /// The ID of the recalled message.
         message_id: Bytes,
     },
-    /// The transaction ended, now or before.
+    /// The outcome of the transaction, which this command or an earlier one ended.
     Ended(wire::EndedRecord),
-    /// Messages, deliveries or lite topics were moved or removed. Large numbers take several commands.
+    /// Messages, deliveries or lite topics were moved or removed. Large batches take several
+    /// commands.
     Moved {
-        /// How many.
+        /// The number of items that this command processed.
         count: u64,
     },
-    /// A client subscribes to the lite topics it asked for.
+    /// The client's lite topic subscriptions were updated.
     SubscribedLite {
-        /// Clients that do so no longer, each with the name of the lite topic: it is this one's now.
+        /// The (client ID, lite topic name) of each exclusive subscription that the client took
+        /// over from another client.
         displaced: Vec<(Arc<str>, String)>,
     },
-    /// Whether the client has each of the queues that it asked for.
+    /// Whether the lock request succeeded, for each requested queue.
     Locked(Vec<bool>),
-    /// The receipt now has this nonce.
+    /// The invisible time was changed.
     Changed {
-        /// See [`wire::Receipt`].
+        /// The new nonce of the [`wire::Receipt`].
         nonce: u64,
     },
-    /// Nothing more to say.
+    /// The command completed and has no result.
     Done,
-    /// Nothing was changed, for this reason.
+    /// The command was rejected and changed nothing.
     Rejected(Rejection),
 }
 
-/// Where a message was stored.
+/// The result of storing one message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sent {
-    /// The queue.
+    /// The ID of the message's queue.
     pub queue_id: u32,
-    /// Its place there.
+    /// The offset in the queue, or [`NO_OFFSET`] if the message is not enqueued yet.
     pub offset: u64,
-    /// It had been stored by an earlier send with the same message id.
+    /// Whether an earlier send with the same message ID had already stored the message.
     pub repeated: bool,
-    /// Set while it is delayed: then it has no place yet.
+    /// The timer of a delayed message that is not enqueued yet.
     pub timer: Option<wire::Timer>,
 }
 
-/// The offset of a message that is in no queue yet.
+/// The offset reported for a delayed message or half message that is not enqueued yet.
 pub const NO_OFFSET: u64 = u64::MAX;
 
-/// What a fire did.
+/// The result of firing timers.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Fired {
-    /// Delayed messages that came into their queues: by how many milliseconds each was late.
+    /// For each delayed message that was enqueued, the milliseconds by which it missed its due
+    /// time.
     pub late_ms: Vec<u64>,
-    /// Half messages whose producers are to be asked.
+    /// The transaction checks that the leader must send to producers.
     pub checks: Vec<Check>,
-    /// Half messages that were rolled back, since nobody answered: by topic id.
+    /// The topic ID of each half message that was rolled back because it reached the check limit.
     pub given_up: Vec<u32>,
 }
 
-/// A half message whose producers are to be asked.
+/// A half message whose transaction status the leader must request from a producer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Check {
-    /// Its topic.
+    /// The ID of the message's topic.
     pub topic_id: u32,
-    /// Its transaction.
+    /// The ID of the transaction.
     pub transaction_id: Bytes,
-    /// Where it lies.
+    /// The location of the half message in the log.
     pub entry: IndexEntry,
 }
 
-/// A message handed out.
+/// A message that a pop has assigned to a consumer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Granted {
-    /// The queue.
+    /// The ID of the message's queue.
     pub queue_id: u32,
-    /// Its place there.
+    /// The offset of the message in its queue.
     pub offset: u64,
-    /// Which delivery this is, from 1.
+    /// The delivery attempt, starting at 1.
     pub attempt: u32,
-    /// Names this delivery.
+    /// The value that identifies this delivery in its receipt.
     pub nonce: u64,
 }
 
-/// Why a command changed nothing.
+/// The reason why the state machine rejected a command. A rejected command changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum Rejection {
-    /// The topic is gone.
+    /// The topic does not exist.
     #[error("the topic does not exist")]
     TopicNotFound,
-    /// The group is gone.
+    /// The consumer group does not exist.
     #[error("the consumer group does not exist")]
     GroupNotFound,
-    /// The name is taken.
-    #[error("{0} exists already")]
+    /// The name is already in use.
+    #[error("{0} already exists")]
     Exists(String),
-    /// The delivery the receipt names has ended: its time ran out, or it was changed since.
+    /// The receipt is no longer valid, because its invisible time ended or the delivery has
+    /// changed.
     #[error("the receipt handle has expired or was replaced")]
     ReceiptExpired,
-    /// No message with this timer is pending, and none was taken back.
+    /// The recall handle matches neither a pending delayed message nor a recalled one.
     #[error("{0}")]
     NotPending(Cow<'static, str>),
-    /// No transaction with this id is pending or has ended lately.
-    #[error("no transaction {0} is known: it never began, or ended more than 24 h ago")]
+    /// No transaction with this ID is pending or has a retained outcome.
+    #[error("transaction {0} not found: it never started, or ended more than 24 h ago")]
     TransactionNotFound(String),
-    /// More filters in one group and topic than are taken.
+    /// The consumer group has reached the limit on distinct filters for the topic.
     #[error(
-        "the group already receives from this topic with {0} different filters, and cannot have more"
+        "filter limit reached: the consumer group already uses {0} different filters on this topic"
     )]
     TooManyFilters(usize),
-    /// It takes no messages of lite topics.
-    #[error("topic {0} does not have the type LITE")]
+    /// The topic does not support lite topics.
+    #[error("topic {0} is not of type LITE")]
     NotLite(String),
-    /// The lite topic that the leader chose was forgotten meanwhile.
-    #[error("the lite topic is gone")]
+    /// The lite topic expired after the leader proposed the command.
+    #[error("the lite topic no longer exists")]
     LiteTopicGone,
     /// Another broker group stores the messages of the topic.
     #[error("the topic has moved to another broker group")]
     TopicMoved,
-    /// The parent has as many lite topics as it may.
-    #[error("topic {topic} has {quota} lite topics, and may not have more")]
+    /// The parent topic has reached its limit on lite topics.
+    #[error("lite topic limit reached for topic {topic} ({quota} lite topics)")]
     TooManyLiteTopics {
-        /// The parent.
+        /// The name of the parent topic.
         topic: String,
-        /// How many it may have.
+        /// The maximum number of lite topics.
         quota: u32,
     },
-    /// The client would subscribe to more lite topics than one may.
+    /// The client would exceed its consumer group's limit on lite subscriptions.
     #[error(
-        "the client would subscribe to {count} lite topics; its group allows {quota} to each client"
+        "lite subscription limit exceeded: the client would subscribe to {count} lite topics, \
+         but its consumer group allows {quota} per client"
     )]
     TooManyLiteSubscriptions {
-        /// To how many it would.
+        /// The number of subscriptions that the client would have.
         count: usize,
-        /// To how many it may.
+        /// The maximum number of subscriptions per client.
         quota: u32,
     },
-    /// There is no such user.
+    /// The user does not exist.
     #[error("user {0} does not exist; create it with: raftmq user create {word}", word = quoted(.0))]
     UserNotFound(String),
-    /// The leader decided by what the user was before.
-    #[error("user {0} was changed by somebody else at the same time: look at it, and try again")]
+    /// The user was modified after the leader read the revision that the command replaces.
+    #[error("user {0} was modified concurrently; review its current settings and retry")]
     UserChanged(String),
-    /// There are as many users, or policies, as are kept.
-    #[error("there are {0} users, and no room for more users or policies: delete some")]
+    /// The limit on the number of users or on the total size of their records is reached.
+    #[error("user and policy limit reached ({0} users); delete unused users or policies")]
     TooManyUsers(usize),
 }

@@ -1,7 +1,7 @@
-//! Deletes old messages, and what is remembered about them.
+//! Retention: trims old messages from their queues and deletes the related lookup records.
 //!
-//! The leader decides what may go from a state that entries under way may have changed: a trim that
-//! would delete something that is needed by now does nothing.
+//! The leader chooses what to trim from a state that pending entries may change. A trim that would
+//! delete a message that a consumer now holds is therefore a no-op.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -27,19 +27,21 @@ use crate::state::READ_ON_MAX;
 use crate::state::SharedState;
 use crate::state::command::CHANGES_MAX;
 
-/// Limits the work of one trim, during which nothing else is applied: see [`TrimWork`].
+/// The work budget of one trim, which blocks all other commands; see [`TrimWork`].
 const TRIMMED_LOOKS_MAX: usize = 1000;
 const GROUPS_MIN: usize = 5;
-/// Up to this many keys are deleted one by one: every range tombstone slows later reads of the tables.
+/// The maximum number of keys to delete individually instead of by range. Every range tombstone
+/// slows later reads of the store.
 pub(super) const DELETED_SINGLY_MAX: usize = 64;
 
-/// The work of one trim. Each queue that loses messages counts once for each consumer group of its topic, and at least
-/// [`GROUPS_MIN`] times: at most 200 queues.
+/// The budget that one trim has used. Each trimmed queue costs one unit per consumer group of its
+/// topic, and at least [`GROUPS_MIN`], so a trim covers at most 200 queues.
 #[derive(Default)]
 pub(crate) struct TrimWork(usize);
 
 impl TrimWork {
-    /// Adds a queue of this topic. Returns whether the same trim can take messages from it; always for the first one.
+    /// Charges for one queue of this topic and returns whether it fits in the budget. The first
+    /// queue always fits.
     pub(crate) fn add(&mut self, state: &State, topic_id: u32) -> bool {
         let groups = state.consumptions.of_topic(topic_id).take(TRIMMED_LOOKS_MAX).count();
         self.0 += groups.max(GROUPS_MIN);
@@ -54,7 +56,7 @@ impl Step<'_> {
         let mut cuts = self.cuts(state, before);
         let partly = shorten(state, &mut cuts);
         if is_held(state, &cuts, command.held_since_ms) {
-            // The leader decides again.
+            // A consumer now holds an affected message. The leader will reevaluate the trim.
             return Ok(CommandReply::Done);
         }
         for ((topic_id, queue_id), min) in cuts {
@@ -73,7 +75,7 @@ impl Step<'_> {
         Ok(CommandReply::Done)
     }
 
-    /// The part of a trim that concerns these queues.
+    /// Trims only the listed queues, ahead of a full trim.
     pub(super) fn trim_queues(
         &mut self,
         state: &mut State,
@@ -98,10 +100,11 @@ impl Step<'_> {
         partly.map_or(CommandReply::Done, |count| CommandReply::Moved { count })
     }
 
-    /// Topics with a retention of their own: what is too old by now goes. That frees no disk: segments hold the messages of
-    /// all topics, and go by the node's retention.
+    /// Trims messages that have exceeded their topic's retention period. This frees no disk space:
+    /// segments hold messages of all topics and follow the node's retention settings.
     fn trim_expired(&mut self, state: &mut State) {
-        // Each replica is to take the same ones of very many.
+        // Sort the expired queues, so that every replica picks the same ones if they exceed the
+        // budget.
         state.note_expired(self.time_ms);
         let known = &*state;
         let cuts = looks_by_age(known, self.time_ms).filter_map(|look| {
@@ -119,14 +122,14 @@ impl Step<'_> {
         }
     }
 
-    /// Which queues (topic id, queue id) get another first offset when all goes that came into them
-    /// before entry `before`.
+    /// Returns the new minimum offset of each queue, by (topic ID, queue ID), that changes when all
+    /// messages enqueued before log index `before` are trimmed.
     fn cuts(&self, state: &mut State, before: u64) -> BTreeMap<(u32, u32), u64> {
         let mut cuts = BTreeMap::new();
         for (index, topic_id, queue_id) in Vec::from_iter(state.older_than(before, (0, 0, 0))) {
             let queue = state.topics.get(&topic_id).and_then(|topic| topic.queue(queue_id));
             let Some(queue) = queue.copied() else {
-                // A lite topic of a deleted topic: the next trim need not look.
+                // This is a lite topic of a deleted topic. Unlist it so that later trims skip it.
                 state.oldest.remove(&(index, topic_id, queue_id));
                 continue;
             };
@@ -136,7 +139,8 @@ impl Step<'_> {
             if min != queue.min {
                 cuts.insert((topic_id, queue_id), min);
             } else {
-                // The first ones were taken out: the next trim need not look.
+                // The oldest messages were removed individually. Update the head so that the next
+                // trim skips this queue.
                 let first = self.first_of(topic_id, queue_id, queue);
                 state.set_first(topic_id, queue_id, first);
             }
@@ -144,13 +148,15 @@ impl Step<'_> {
         cuts
     }
 
-    /// Does for a restored topic what the trims have left out while it was deleted, and lets later ones find its queues.
+    /// Catches a restored topic up on the trims that it missed while deleted, and adds its queues
+    /// back to the retention indexes.
     pub(super) fn trim_restored(&mut self, state: &mut State, topic_id: u32) {
         let Some(topic) = state.topics.get(&topic_id) else { return };
         let queues = topic.queues_from(0).filter(|(_, it)| it.min < it.max && it.newest.is_none());
         for (queue_id, queue) in Vec::from_iter(queues.map(|(queue_id, it)| (queue_id, *it))) {
             let before = state.trimmed_before;
-            // `first` is never later than the first message, so most queues need not be read.
+            // The recorded head is a lower bound for the first message, so most queues need no
+            // read.
             if queue.first.enqueued_index >= before {
                 state.set_first(topic_id, queue_id, Some(queue.first));
                 continue;
@@ -166,17 +172,18 @@ impl Step<'_> {
         }
     }
 
-    /// When the first message of a queue came into it, or a time before that.
+    /// Reads the head of a queue from the store. Returns `None` if the queue is empty.
     fn first_of(&self, topic_id: u32, queue_id: u32, queue: Queue) -> Option<First> {
         match self.first_index_entry(topic_id, queue_id, queue.min, queue.max) {
             Some((_, entry)) => Some(First::of(&entry)),
-            // What this entry stored is not in the tables yet.
+            // Messages appended by this entry are not in the store yet.
             None => (queue.min < queue.max)
                 .then_some(First { enqueued_index: self.position.index, stored_ms: self.time_ms }),
         }
     }
 
-    /// Drops the hours of a table that end before `before_ms` and before the window that must stay.
+    /// Deletes the hour buckets of a table that end before `before_ms` and are older than
+    /// `window_ms`.
     fn forget(&mut self, table: u8, before_ms: u64, window_ms: u64) {
         let bucket = before_ms.min(self.time_ms.saturating_sub(window_ms)) / keys::BUCKET_MS;
         let (from, to) = ([table], keys::key(table, &[bucket as u32]));
@@ -186,13 +193,13 @@ impl Step<'_> {
             false
         });
         match is_empty {
-            // Most trims find nothing, and every range tombstone slows later reads of the tables.
+            // Most trims find nothing. Avoid a range tombstone, which would slow later reads.
             true => self.batch.delete_range_of(&from, &to, &[]),
             false => self.batch.delete_range(&from, &to),
         }
     }
 
-    /// Deletes the keys of these offsets. There are no others in `range`.
+    /// Deletes the keys of `offsets`, which must be the only keys in `range`.
     pub(super) fn delete_offsets(
         &mut self,
         offsets: impl Iterator<Item = u64>,
@@ -202,7 +209,7 @@ impl Step<'_> {
         self.delete_keys(offsets.map(&key), key(range.start)..key(range.end));
     }
 
-    /// Deletes these keys. There are no others in `range`.
+    /// Deletes `keys`, which must be the only keys in `range`.
     fn delete_keys(&mut self, keys: impl Iterator<Item = Vec<u8>>, range: Range<Vec<u8>>) {
         let few = Vec::from_iter(keys.take(DELETED_SINGLY_MAX + 1));
         if few.len() <= DELETED_SINGLY_MAX {
@@ -212,7 +219,7 @@ impl Step<'_> {
         }
     }
 
-    /// Deletes everything with this prefix. `keys` are all that there can be.
+    /// Deletes all keys with this prefix. `keys` must include every such key that may exist.
     pub(super) fn delete_all(&mut self, prefix: &[u8], keys: impl Iterator<Item = Vec<u8>>) {
         let (few, end) = (Vec::from_iter(keys.take(DELETED_SINGLY_MAX + 1)), keys::end_of(prefix));
         if few.len() <= DELETED_SINGLY_MAX {
@@ -222,7 +229,8 @@ impl Step<'_> {
         }
     }
 
-    /// The same in a table that is written with [`Self::set`], for keys that only the tables know.
+    /// Deletes all keys with this prefix, finding them with a scan. The table must be written
+    /// through [`Self::set`], so that the scan sees this entry's writes.
     pub(super) fn delete_found(&mut self, prefix: &[u8]) {
         let mut found = Vec::new();
         self.scan(prefix, &keys::end_of(prefix), |key| {
@@ -237,7 +245,7 @@ impl Step<'_> {
         let Some(queue) = topic.queue_mut(queue_id) else { return };
         assert!(
             (queue.min..=queue.max).contains(&min),
-            "queue {queue_id} of topic {topic_id} is trimmed to {min}: {queue:?}"
+            "trim offset {min} is out of range for queue {queue_id} of topic {topic_id}: {queue:?}"
         );
         let key = |offset| keys::offset_key(table::INDEX, &[topic_id, queue_id], offset);
         self.delete_offsets(queue.min..min, queue.min..min, key);
@@ -251,11 +259,14 @@ impl Step<'_> {
         self.skip_trimmed(state, topic_id, queue_id, min);
     }
 
-    /// Forgets a limited number of moved index entries that are gone: returns how many if there may be more, for the
-    /// next trim. Ends at the first one that is not gone. The log stays from its record on, see
-    /// [`State::needed_from`], and what is known of those after it stays as long.
+    /// Deletes a bounded number of stale rows from the table of requeued index entries. Returns
+    /// their number if more may remain for the next trim.
+    ///
+    /// The scan stops at the first live row. The log is retained from that row's record onward (see
+    /// [`State::needed_from`]), and later rows are retained equally long.
     fn forget_moved(&mut self, state: &State, before: u64) -> Option<u64> {
-        // Ends there too: what this entry moved is not in the tables yet, and a range would delete it.
+        // Also stop at the first row that this entry wrote. It is not in the store yet, and a range
+        // deletion would remove it.
         let moved_now = self.written.range(vec![table::MOVED]..).find(|(_, value)| value.is_some());
         let mut gone = Vec::new();
         state::moved_before(self.store, before, |key, moved| {
@@ -282,7 +293,8 @@ impl Step<'_> {
         self.batch.put(&keys::key(table::QUEUE, &[topic_id, queue_id]), &value);
     }
 
-    /// Progress moves over what is no longer there.
+    /// Advances the cursors of all consumer groups past the trimmed offsets and drops their
+    /// deliveries.
     fn skip_trimmed(&mut self, state: &mut State, topic_id: u32, queue_id: u32, min: u64) {
         for ids in Vec::from_iter(state.consumptions.ids_of_topic(topic_id)) {
             let Some(progress) = state.consumption(ids).progress_mut(queue_id) else { continue };
@@ -305,15 +317,16 @@ impl Step<'_> {
     }
 }
 
-/// The first offset of a queue whose message stays when all go that came into it before this log index. `read` shows its
-/// last argument the index entries between two offsets until that says `false`.
+/// Returns the first offset that remains when all messages enqueued before log index `before` are
+/// trimmed. `read` visits the index entries in an offset range until its callback returns `false`.
 fn first_kept(
     queue: Queue,
     before: u64,
     read: impl Fn(u64, u64, &mut dyn FnMut(u64, IndexEntry) -> bool),
 ) -> u64 {
     let kept = |entry: &IndexEntry| entry.enqueued_index() >= before;
-    // Where many queues lose messages, each loses few.
+    // Scan a few entries before resorting to binary search: when many queues are trimmed, each
+    // loses only a few messages.
     let (mut min, mut count) = (queue.min, 0);
     read(queue.min, queue.max, &mut |offset, entry| {
         if kept(&entry) {
@@ -336,17 +349,18 @@ fn first_kept(
     state::first_where(Queue { min, ..queue }, first, kept)
 }
 
-/// A queue of which a trim looks for the first message that stays.
+/// A queue that a trim searches for the first message to retain.
 #[derive(Clone, Copy)]
 pub(crate) struct Look {
     topic_id: u32,
     queue_id: u32,
     queue: Queue,
-    /// What was stored before this time goes. 0: what came into the queue before the log index of the trim.
+    /// The age cutoff: messages stored before this time are trimmed. If 0, the trim's log index is
+    /// the cutoff instead.
     stored_before_ms: u64,
 }
 
-/// Those of these queues that exist and are not compacted.
+/// Returns a trim candidate for each listed queue that exists and is not compacted.
 pub(crate) fn looks_at(state: &State, queues: &[wire::QueueId]) -> Vec<Look> {
     let looks = queues.iter().filter_map(|&wire::QueueId { topic_id, queue_id }| {
         let queue = *state.topics.get(&topic_id)?.queue(queue_id)?;
@@ -355,7 +369,7 @@ pub(crate) fn looks_at(state: &State, queues: &[wire::QueueId]) -> Vec<Look> {
     looks.collect()
 }
 
-/// The queues that may lose messages when all go that came into them before this log index.
+/// Returns the queues that may contain messages enqueued before log index `before`.
 pub(crate) fn looks_by_index(state: &State, before: u64) -> Vec<Look> {
     let looks = state.older_than(before, (0, 0, 0)).filter_map(|(_, topic_id, queue_id)| {
         let queue = *state.topics.get(&topic_id)?.queue(queue_id)?;
@@ -364,19 +378,22 @@ pub(crate) fn looks_by_index(state: &State, before: u64) -> Vec<Look> {
     looks.collect()
 }
 
-/// The same for topics with a retention of their own. Queues without a message that is too old cost nothing.
+/// Iterates over the queues that have messages older than their topic's retention period. Queues
+/// without expired messages cost nothing.
 fn looks_by_age(state: &State, time_ms: u64) -> impl Iterator<Item = Look> + '_ {
     let mut holder = LastHolder::default();
     state.expired(time_ms).filter_map(move |ids| Look::by_age(state, ids, time_ms, &mut holder))
 }
 
-/// Id of the consumer group that was last found to hold the first message of a queue. A slow group holds those of many
-/// queues, so it is asked first, and the other groups of the topic cost nothing. No result depends on it.
+/// The ID of the consumer group that was last found to pin the first message of a queue. A slow
+/// group pins many queues, so checking it first avoids checking the topic's other groups. The hint
+/// never affects results.
 #[derive(Default)]
 pub(crate) struct LastHolder(u32);
 
 impl LastHolder {
-    /// Whether any group holds the first message of the queue, or held it since `stored_before_ms`.
+    /// Returns whether any group holds the first message of the queue or has held it since
+    /// `stored_before_ms`, and remembers that group.
     fn find(&mut self, state: &State, look: &Look) -> bool {
         let Look { topic_id, queue_id, queue, stored_before_ms } = *look;
         let last = state.consumptions.get(&(self.0, topic_id)).map(|it| ((self.0, topic_id), it));
@@ -390,7 +407,8 @@ impl LastHolder {
 }
 
 impl Look {
-    /// `None`: the queue has no message that is too old, or a group holds the first one. Then it need not be read.
+    /// Returns a candidate for trimming by age. Returns `None`, without reading the store, if the
+    /// queue has no expired message or a group pins its first message.
     fn by_age(
         state: &State,
         (topic_id, queue_id): (u32, u32),
@@ -406,11 +424,12 @@ impl Look {
             .then_some(look)
     }
 
-    /// The next first offset of the queue when its messages before `old` are too old. What a group holds, or held
-    /// since `stored_before_ms`, stays. `None`: nothing goes.
+    /// Returns the new minimum offset, given that the messages before offset `old` have expired, or
+    /// `None` if nothing can be trimmed. Messages that a group holds, or has held since
+    /// `stored_before_ms`, are retained.
     fn cut(&self, state: &State, old: u64) -> Option<u64> {
         let Self { topic_id, queue_id, queue, stored_before_ms } = *self;
-        // One trim removes no more than that, so the rest need not be read.
+        // One trim cannot remove more deliveries than this, so the rest need not be checked.
         let (old, _) = state.consumptions.reach(topic_id, queue_id, old, RELEASED_MAX);
         let groups = state.consumptions.of_topic(topic_id);
         let held =
@@ -419,7 +438,8 @@ impl Look {
     }
 }
 
-/// Whether a trim at this time takes messages from a queue because of their age. What it reads is in memory then.
+/// Returns whether a trim at `time_ms` would remove expired messages from the queue `ids`, given as
+/// (topic ID, queue ID). This also warms the store's cache for that trim.
 pub(crate) fn is_expired(
     state: &SharedState,
     store: &StateStore,
@@ -435,7 +455,8 @@ pub(crate) fn is_expired(
     })
 }
 
-/// Reads what a trim before this log index reads of these queues. It is in memory then.
+/// Warms the store's cache with the index entries that a trim up to log index `before` will read in
+/// these queues.
 pub(crate) fn read_ahead(store: &StateStore, before: u64, looks: &[Look]) {
     for &Look { topic_id, queue_id, queue, stored_before_ms } in looks {
         let min = match stored_before_ms {
@@ -448,7 +469,8 @@ pub(crate) fn read_ahead(store: &StateStore, before: u64, looks: &[Look]) {
     }
 }
 
-/// Reads what `command` will read, before the state is locked: the disk may be slow, and readers wait for the lock.
+/// Prefetches the data that `command` will read before the write lock is taken, so that readers do
+/// not wait for a slow disk.
 pub(super) fn prepare(state: &SharedState, store: &StateStore, command: &wire::Trim, time_ms: u64) {
     let before = command.before_log_index;
     let looks = {
@@ -467,13 +489,14 @@ pub(super) fn prepare(state: &SharedState, store: &StateStore, command: &wire::T
     });
 }
 
-/// Limits the cuts to what one entry may remove with all its deliveries. Returns the number of these deliveries if it
-/// shortened a cut.
+/// Shortens the cuts so that one entry removes at most about `RELEASED_MAX` deliveries. Returns the
+/// number of deliveries to remove if any cut was shortened.
 fn shorten(state: &State, cuts: &mut BTreeMap<(u32, u32), u64>) -> Option<u64> {
     shorten_to(state, cuts, RELEASED_MAX)
 }
 
-/// The same with this limit; see `Consumptions::reach`.
+/// Shortens the cuts so that they remove at most about `max` deliveries; see `Consumptions::reach`.
+/// Returns the number of deliveries to remove if any cut was shortened.
 fn shorten_to(state: &State, cuts: &mut BTreeMap<(u32, u32), u64>, max: usize) -> Option<u64> {
     let (mut count, mut is_all) = (0, true);
     for ((topic_id, queue_id), min) in cuts {
@@ -486,8 +509,8 @@ fn shorten_to(state: &State, cuts: &mut BTreeMap<(u32, u32), u64>, max: usize) -
     (!is_all).then_some(count as u64)
 }
 
-/// Whether a consumer group holds a message that would go: it may have come by it after the leader's decision
-/// and before the trim.
+/// Returns whether a consumer group holds a message that the cuts would remove. The group may have
+/// received it after the leader proposed the trim.
 fn is_held(state: &State, cuts: &BTreeMap<(u32, u32), u64>, since_ms: u64) -> bool {
     cuts.iter().any(|((topic_id, queue_id), min)| {
         let mut groups = state.consumptions.of_topic(*topic_id);
@@ -520,7 +543,7 @@ mod tests {
         assert_eq!(Vec::from_iter(looks.map(|look| look.queue_id)), [1]);
         let mut holder = LastHolder::default();
         assert!(Look::by_age(&state, (id, 0), 100, &mut holder).is_none());
-        assert_eq!(holder.0, 1, "its group is asked first for the next queue");
+        assert_eq!(holder.0, 1, "the pinning group must be checked first for the next queue");
         assert!(Look::by_age(&state, (id, 1), 100, &mut holder).is_some());
     }
 
@@ -543,7 +566,7 @@ mod tests {
         let expired = BTreeSet::from_iter(state.expired(102));
         assert_eq!(expired.len(), 91);
         state.note_expired(102);
-        assert!(state.expired(102).eq(expired), "replicas take the first ones");
+        assert!(state.expired(102).eq(expired), "all replicas must see the queues in ID order");
         state.set_first(100, 0, None);
         assert!(state.expired(102).all(|place| place != (100, 0)));
     }

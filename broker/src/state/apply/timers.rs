@@ -1,7 +1,8 @@
-//! What happens at a time: delayed messages come into their queues, half messages are checked.
+//! Timers, which enqueue delayed messages and trigger transaction checks.
 //!
-//! Timers are in the tables only; a million of them cost disk. The log holds their records, and what
-//! would outlive its segment is carried to the tail.
+//! Timers exist only in the state store, so a million of them cost only disk space. Their message
+//! records are in the log. A record whose timer would outlive its segment is relocated to the tail
+//! of the log.
 
 use prost::Message;
 use raftmq_proto::raftmq as wire;
@@ -21,7 +22,7 @@ use crate::state::command::Carry;
 use crate::state::command::NewMessage;
 
 impl Step<'_> {
-    /// Keeps a message until its time.
+    /// Sets a timer that enqueues the message at `due_ms`.
     pub(super) fn delay(
         &mut self,
         state: &mut State,
@@ -34,7 +35,7 @@ impl Step<'_> {
             topic_id,
             queue_id: message.queue_id,
             entry: entry.encode().into(),
-            // Not a slice of the entry, which would be kept in memory for it.
+            // Copy the ID, because a slice would keep the whole log entry in memory.
             message_id: message.message_id.to_vec().into(),
             check: false,
             key_hashes: message.key_hashes.clone(),
@@ -57,12 +58,13 @@ impl Step<'_> {
         timer
     }
 
-    /// The record of a timer that is set.
+    /// Returns the record of a pending timer of any kind.
     pub(super) fn any_timer(&self, timer: &wire::Timer) -> Option<wire::TimerRecord> {
         self.get(&keys::timer_key(timer)).map(|value| state::decode(&value))
     }
 
-    /// The same, of a message that waits.
+    /// Returns the record of a timer for a delayed message or half message. Ignores timers of
+    /// compacted topics.
     fn timer(&self, timer: &wire::Timer) -> Option<wire::TimerRecord> {
         self.any_timer(timer).filter(|record| record.newest.is_none())
     }
@@ -72,7 +74,7 @@ impl Step<'_> {
         self.batch.delete(&keys::timer_by_log_key(entry, timer));
     }
 
-    /// Removes a timer together with its delayed message, half message or message of a compacted topic.
+    /// Removes a timer together with its delayed message, half message or compacted message.
     pub(super) fn drop_timer(
         &mut self,
         state: &mut State,
@@ -108,11 +110,13 @@ impl Step<'_> {
         CommandReply::Fired(fired)
     }
 
-    /// The first `count` timers in the order in which they fire, if that many are due by
-    /// `until_ms`, and otherwise one after that. None is due before `from_ms`: those that were are deleted, and would
-    /// be looked at again and again.
+    /// Returns the next timers in firing order: at least `count` if that many are due by
+    /// `until_ms`, and otherwise all due timers and the one that follows.
+    ///
+    /// No timer may be due before `from_ms`. Starting there avoids rescanning the tombstones of
+    /// timers that have already fired.
     fn first_timers(&self, from_ms: u64, until_ms: u64, count: usize) -> Vec<wire::Timer> {
-        // What this entry set is not in the tables yet; what it removed is still there.
+        // The store does not reflect the timers that this entry has set or removed yet.
         let set = self.written.iter().filter(|(_, value)| value.is_some());
         let set = set.map(|(key, _)| key).filter(|key| key[0] == table::TIMER);
         let mut found: Vec<Vec<u8>> = set.cloned().collect();
@@ -130,7 +134,7 @@ impl Step<'_> {
         found.iter().map(|key| keys::timer_at(key, 1)).collect()
     }
 
-    /// A delayed message comes into its queue, unless its topic is gone.
+    /// Enqueues a delayed message. Returns `false` if its topic has been purged.
     fn deliver(
         &mut self,
         state: &mut State,
@@ -155,28 +159,30 @@ impl Step<'_> {
             return Ok(CommandReply::Recalled { message_id: record.message_id });
         }
         let hours = |ms: u64| ms / keys::BUCKET_MS;
-        // As a trim forgets them, whether there was one or not.
+        // Apply the same expiry as a trim does, so that the result is the same whether or not a
+        // trim has run.
         let remembered = hours(timer.due_ms) >= hours(self.time_ms.saturating_sub(DEDUP_WINDOW_MS));
         if remembered && let Some(message_id) = self.get(&recalled) {
             return Ok(CommandReply::Recalled { message_id: message_id.into() });
         }
         let text = if timer.due_ms <= self.time_ms {
-            "the message was delivered, or never existed: it can no longer be recalled"
+            "cannot recall the message: it was already delivered or never existed"
         } else {
             "no delayed message with this recall handle is pending in this topic"
         };
         Err(Rejection::NotPending(text.into()))
     }
 
-    /// Timers whose records now lie in this entry.
+    /// Points timers at the copies of their message records in this log entry.
     pub(super) fn carry(&mut self, state: &mut State, carry: &Carry) -> CommandReply {
         for carried in &carry.records {
             let Some(record) = self.any_timer(&carried.timer) else { continue };
             let before = IndexEntry::decode(&record.entry);
-            // The leader leaves out the record of a deleted topic, which must not hold up retention.
+            // The leader omits the records of deleted topics, which must not delay retention.
             let is_left_out = carried.record.is_empty() && before.length > 0;
             if is_left_out && state.topics.contains_key(&record.topic_id) {
-                // It was restored since: the leader carries the record in its next round.
+                // The topic has since been restored. The leader relocates the record in its next
+                // round.
                 continue;
             }
             if state.kept_topic(record.topic_id).is_none() {

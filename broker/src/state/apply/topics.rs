@@ -1,4 +1,4 @@
-//! Topics: created, changed, deleted, restored, and purged with everything that belongs to them.
+//! Commands that create, update, delete, restore and purge topics.
 
 use std::sync::Arc;
 
@@ -20,18 +20,21 @@ use crate::state::Splits;
 use crate::state::Topic;
 use crate::state::command::NewMessage;
 
-/// Cursors of groups that one command adds with new queues: limits how long one entry blocks others.
+/// The maximum number of consumer group cursors that one command creates for new queues. It limits
+/// how long one entry blocks later entries.
 const CURSORS_ADDED_MAX: usize = 500;
-/// Deleted topics that can be restored. One more purges the oldest, and first those that never had a message.
+/// The maximum number of restorable deleted topics. Exceeding it purges the oldest, preferring
+/// topics that never had a message.
 const DELETED_TOPICS_MAX: usize = 1000;
 
-/// The queue for a message. The leader may have chosen one before a split that came first in the log.
+/// Returns the queue for a message. The leader may have chosen its queue before a split that
+/// precedes the send in the log.
 pub(super) fn queue_after_splits(topic: &wire::TopicRecord, message: &NewMessage) -> u32 {
     if topic.split_offsets.is_empty() || message.message_group_hash == 0 {
         return message.queue_id;
     }
     let queue_id = Splits::of(topic).queue(message.message_group_hash);
-    // A mirror copies messages and offsets queue by queue.
+    // A mirror replicates messages and offsets queue by queue, so its copies keep their queue.
     let is_copy = || {
         let record = wire::Message::decode(message.record.clone());
         !topic.compacted && record.is_ok_and(|it| it.properties.contains_key(COPY_OF))
@@ -90,7 +93,7 @@ impl Step<'_> {
         Ok(CommandReply::Topic(record))
     }
 
-    /// Adds queues that take message groups from the older ones.
+    /// Adds queues that take over message groups from existing queues.
     pub(super) fn split_queues(
         &mut self,
         state: &mut State,
@@ -109,7 +112,8 @@ impl Step<'_> {
         Ok(CommandReply::Topic(record))
     }
 
-    /// Wakes receives if a new queue waited for the message at this offset, which a consumer group has now passed.
+    /// Wakes waiting consumers if a split queue was blocked by the message at this offset, which a
+    /// consumer group has now passed.
     pub(super) fn wake_after_split(
         &mut self,
         state: &State,
@@ -122,10 +126,11 @@ impl Step<'_> {
         }
     }
 
-    /// Adds queues until there are `count`, or some of them when that takes many cursors. Message groups stay
-    /// in the queues that there were.
+    /// Grows a topic to `count` queues, or to fewer if that would create too many cursors. Message
+    /// groups stay in the existing queues.
     fn add_queues(&mut self, state: &mut State, topic_id: u32, count: u32) {
-        // Whatever their start is, they read the new queues from the first message on.
+        // Groups that already consume the topic read new queues from the first message, regardless
+        // of their start position.
         let begun = state.consumptions.of_topic(topic_id).filter(|(_, it)| !it.queues.is_empty());
         let begun = Vec::from_iter(begun.map(|(ids, _)| ids));
         let Some(topic) = state.topics.get_mut(&topic_id) else { return };
@@ -187,7 +192,7 @@ impl Step<'_> {
         Ok(CommandReply::Done)
     }
 
-    /// Gives a deleted topic a name again, with what retention has kept of it.
+    /// Restores a deleted topic under the given name, with the messages that retention has kept.
     pub(super) fn undelete_topic(
         &mut self,
         state: &mut State,
@@ -215,18 +220,19 @@ impl Step<'_> {
         Ok(CommandReply::Topic(record))
     }
 
-    /// Removes a deleted topic for good, unless it was restored or purged meanwhile.
+    /// Permanently removes a deleted topic. Does nothing if the topic was already restored or
+    /// purged.
     pub(super) fn purge_topic(&mut self, state: &mut State, id: u32) -> CommandReply {
         let Some(topic) = state.deleted_topics.remove(&id) else { return CommandReply::Done };
         let queues = || topic.queues_from(0);
         self.batch.delete(&keys::key(table::TOPIC, &[id]));
-        // Timers stay: what they were for is missed when they fire.
+        // Timers are not deleted here. When they fire, they find that the topic no longer exists.
         let prefix = |table| keys::key(table, &[id]);
         let recorded = queues().map(|(queue_id, _)| keys::key(table::QUEUE, &[id, queue_id]));
         self.delete_all(&prefix(table::QUEUE), recorded);
         let index = prefix(table::INDEX);
         if topic.lite.len() > DELETED_SINGLY_MAX {
-            // To look for their messages could take long.
+            // Enumerating the messages of this many lite topics could be slow.
             self.batch.delete_range(&index, &keys::end_of(&index));
         } else {
             let messages = queues().flat_map(|(queue_id, queue)| {

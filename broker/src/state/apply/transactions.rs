@@ -1,7 +1,8 @@
-//! Half messages: kept apart until their producer decides, asked for when it does not.
+//! Transactional messages. A half message stays invisible until its producer commits or rolls back.
+//! If the producer does neither, the broker sends it transaction checks.
 //!
-//! A transaction ends exactly once. How it ended is remembered for a day, so that a late or repeated
-//! decision is answered with what is true.
+//! A transaction ends exactly once. Its outcome is retained for a day, so that a late or duplicate
+//! request receives the actual outcome.
 
 use prost::Message;
 use raftmq_proto::raftmq as wire;
@@ -63,7 +64,7 @@ impl Step<'_> {
         self.set_timer(state, check_ms, entry, &record)
     }
 
-    /// Whether a transaction with this id waits for its producer.
+    /// Returns whether a transaction with this ID awaits a commit or rollback.
     pub(super) fn is_pending(&self, topic_id: u32, transaction_id: &[u8]) -> bool {
         self.half(topic_id, transaction_id).is_some()
     }
@@ -123,7 +124,8 @@ impl Step<'_> {
         })
     }
 
-    /// A half message without a decision at its time: its producers are asked, or it is given up.
+    /// Handles the check timer of a pending transaction: schedules a check with the producer, or
+    /// rolls back if the check limit is reached.
     pub(super) fn check(
         &mut self,
         state: &mut State,
@@ -134,12 +136,14 @@ impl Step<'_> {
     ) {
         let (topic_id, transaction_id) = (record.topic_id, &record.message_id);
         if state.kept_topic(topic_id).is_none() {
-            // Gone with it, though not in the tables yet if this entry deleted it.
+            // The half message was purged with its topic. If this entry purged it, the store does
+            // not reflect that yet.
             return;
         }
         let Some(half) = self.half(topic_id, transaction_id) else { return };
         if state.deleted_topics.contains_key(&topic_id) {
-            // No producer can decide now. The checks continue if the topic is restored.
+            // Producers cannot end a transaction in a deleted topic. Checks resume if the topic is
+            // restored.
             let next_ms = self.time_ms + command.check_interval_ms.max(1);
             let timer = self.set_check(state, topic_id, next_ms, &entry, transaction_id);
             let half = wire::HalfRecord { timer: Some(timer), ..half };
@@ -160,7 +164,7 @@ impl Step<'_> {
         fired.checks.push(Check { topic_id, transaction_id: transaction_id.clone(), entry });
     }
 
-    /// The record of a half message lies elsewhere now.
+    /// Updates the index entry of a half message whose record was relocated.
     pub(super) fn carry_half(&mut self, record: &wire::TimerRecord, entry: &[u8]) {
         if let Some(half) = self.half(record.topic_id, &record.message_id) {
             let half = wire::HalfRecord { entry: entry.to_vec().into(), ..half };

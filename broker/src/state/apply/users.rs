@@ -1,4 +1,4 @@
-//! Users and their policies: created, changed and deleted.
+//! Commands that create, update and delete users and their policies.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use super::keys;
 impl Step<'_> {
     pub(super) fn put_user(&mut self, state: &mut State, command: wire::PutUser) -> Outcome {
         let mut user = command.user.unwrap_or_default();
-        let known = state.rules.user(&user.name).map_or(0, |known| known.revision);
+        let known = state.rules.user(&user.name).map_or(0, |existing| existing.revision);
         if known != command.replaces {
             return Err(match command.replaces {
                 0 => Rejection::Exists(format!("user {}", user.name)),

@@ -1,7 +1,9 @@
-//! Commands as a leader would choose them, most of them.
+//! Generates random commands, most of which a real leader could propose.
 //!
-//! A leader looks at what is applied (`start`) and knows what it has under way (`now`): it hands out
-//! what is in the tables, and reserves cursors. Some choices are old or wrong on purpose.
+//! Like a leader, each generator uses two states: the applied state, and a projected state that
+//! also includes the pending commands of the batch. It selects messages from the applied state and
+//! continues from the cursors of the projected state. Some commands are deliberately stale or
+//! invalid.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +28,7 @@ use crate::replica::commands;
 
 type Chooser = fn(&Model, &Model, &mut Dice) -> Option<Command>;
 
-/// How often each kind is chosen.
+/// The relative frequency of each command generator.
 const WEIGHTS: [(u64, Chooser); 21] = [
     (30, send),
     (40, checkout),
@@ -66,19 +68,19 @@ fn command(start: &Model, now: &Model, dice: &mut Dice) -> Command {
     }
 }
 
-/// The time of the next entry.
+/// Returns a random timestamp for the next log entry.
 pub fn time_ms(model: &Model, last_ms: u64, dice: &mut Dice) -> u64 {
     match dice.below(100) {
         0 => last_ms + 660_000,
         1 => last_ms + 7_000_000,
         2 => last_ms + 90_000_000,
-        // A leader with another clock.
+        // Simulate a new leader whose clock is behind.
         3..6 => last_ms - dice.below(1000),
         _ => last_ms.max(model.time_ms) + dice.below(20),
     }
 }
 
-/// What every sequence begins with.
+/// Returns the commands that start every sequence.
 pub fn first() -> [Command; 4] {
     [
         commands::topic("topic-0", 2),
@@ -88,7 +90,7 @@ pub fn first() -> [Command; 4] {
     ]
 }
 
-/// One command for each of `choices`, all chosen from the same state.
+/// Generates one command per seed in `choices`, all from the same applied state.
 pub fn batch(start: &Model, time_ms: u64, choices: &[u64]) -> Vec<Command> {
     let mut now = start.clone();
     now.begin(time_ms);
@@ -105,7 +107,7 @@ fn topic_id(model: &Model, dice: &mut Dice) -> Option<u32> {
     dice.pick(&model.topics.keys().copied().collect::<Vec<_>>())
 }
 
-/// A topic that is no dead-letter topic, nearly always.
+/// Picks a topic, nearly always excluding dead-letter topics.
 fn plain_topic_id(model: &Model, dice: &mut Dice) -> Option<u32> {
     if dice.chance(5) {
         return topic_id(model, dice);
@@ -124,7 +126,7 @@ fn send(start: &Model, now: &Model, dice: &mut Dice) -> Option<Command> {
     let queue_count = u64::from(start.topics[&topic_id].record.queue_count);
     let mut messages = Vec::new();
     for at in 0..1 + dice.below(4) {
-        // A name for the record that no other one has; ids repeat.
+        // Records are unique, whereas message IDs sometimes repeat.
         let record = format!("record-{}-{at}", now.command);
         let id = match dice.below(10) {
             0 => format!("id-{}", dice.below(12)),
@@ -244,7 +246,7 @@ fn checkout(start: &Model, now: &Model, dice: &mut Dice) -> Option<Command> {
     }))
 }
 
-/// None, or one of two.
+/// Picks one of two client IDs, or the empty ID.
 fn client(dice: &mut Dice) -> String {
     match dice.below(3) {
         0 => String::new(),
@@ -252,7 +254,7 @@ fn client(dice: &mut Dice) -> String {
     }
 }
 
-/// A present receipt, or any.
+/// Picks a current receipt, or sometimes any receipt that was ever issued.
 fn receipt(start: &Model, dice: &mut Dice) -> Option<wire::Receipt> {
     if dice.chance(25) {
         return dice.pick(&start.receipts);
@@ -371,7 +373,7 @@ fn reset(start: &Model, _: &Model, dice: &mut Dice) -> Option<Command> {
     })
 }
 
-/// A topic of dead letters, or sometimes another, and messages in it.
+/// Picks a topic, usually a dead-letter topic, and some (queue ID, offset) positions in it.
 fn places(start: &Model, dice: &mut Dice) -> Option<(u32, Vec<(u32, u64)>)> {
     let dead = start.topics.iter().filter(|(_, it)| !it.record.dead_letters_of.is_empty());
     let dead: Vec<u32> = dead.map(|(id, _)| *id).collect();
@@ -382,7 +384,7 @@ fn places(start: &Model, dice: &mut Dice) -> Option<(u32, Vec<(u32, u64)>)> {
         .collect();
     let mut places = dice.some(&there, 30);
     places.truncate(3);
-    // One more that may be a hole, or gone.
+    // Add a position that may be a gap or already trimmed.
     places.extend(dice.pick(&there).map(|(queue_id, at)| (queue_id, at.saturating_sub(1))));
     Some((topic_id, places))
 }
@@ -406,7 +408,7 @@ fn discard(start: &Model, _: &Model, dice: &mut Dice) -> Option<Command> {
 }
 
 fn trim(start: &Model, now: &Model, dice: &mut Dice) -> Option<Command> {
-    // What waits is carried before anything goes.
+    // Records with pending timers must be relocated before they are trimmed, so stop at the oldest.
     let oldest = start.timers.iter().map(|timer| timer.message.written).min();
     let before = oldest.unwrap_or(now.batch).min(now.batch);
     let before = before.saturating_sub(dice.below(8)).max(start.trimmed_before);

@@ -1,4 +1,5 @@
-//! That random commands come to everything worth comparing.
+//! Checks that the random command generator reaches every scenario that the model test should
+//! compare.
 
 use std::collections::BTreeMap;
 
@@ -10,45 +11,45 @@ use super::dice::Dice;
 use super::reference::Answer;
 use super::reference::Model;
 
-/// What must have happened in a few thousand commands.
+/// The events that must each occur at least once in the generated sequences.
 const EVENTS: [&str; 37] = [
     "a batch of several commands",
-    "a checkout by an attempt that reads again",
-    "a checkout of a fifo group held back what it took",
-    "a checkout that came too late",
-    "a checkout with several of one message group",
+    "a pop reread messages for the same attempt ID",
+    "a FIFO pop deferred a selected message",
+    "a stale pop delivered nothing",
+    "a pop selected several messages of one message group",
     "a dead letter",
-    "a delayed message was carried",
-    "a half message was carried",
+    "a delayed message was relocated",
+    "a half message was relocated",
     "a half message was pending when it was sent again",
     "a message at its second attempt",
-    "a message was held back",
-    "a repeated change",
-    "a run that may not be read again",
-    "a repeated send",
-    "a reset with something out",
-    "a time went back",
+    "a message was deferred",
+    "a duplicate invisible time change",
+    "a reread was rejected",
+    "a duplicate send",
+    "a reset with messages in flight",
+    "the clock went backward",
     "a trim that did nothing",
-    "a trim that deleted something",
+    "a trim that deleted messages",
     "a dead letter was redriven",
-    "answered: changed",
-    "answered: checks",
-    "answered: committed",
-    "answered: delivered",
-    "answered: exists",
-    "answered: given up",
-    "answered: group",
-    "answered: given up before",
-    "answered: no group",
-    "answered: no topic",
-    "answered: no transaction",
-    "answered: not pending",
-    "answered: recalled",
-    "answered: receipt",
-    "answered: rolled back",
-    "answered: topic",
-    "fired",
-    "something discarded",
+    "reply: changed",
+    "reply: checks",
+    "reply: committed",
+    "reply: delivered",
+    "reply: exists",
+    "reply: check limit reached",
+    "reply: group",
+    "reply: check limit reached earlier",
+    "reply: no group",
+    "reply: no topic",
+    "reply: no transaction",
+    "reply: not pending",
+    "reply: recalled",
+    "reply: receipt",
+    "reply: rolled back",
+    "reply: topic",
+    "a timer fired",
+    "a message was discarded",
 ];
 
 type Counts = BTreeMap<&'static str, u64>;
@@ -61,7 +62,7 @@ fn random_commands_come_to_everything() {
         sequence(&mut dice, &mut counts);
     }
     let missing: Vec<_> = EVENTS.iter().filter(|event| !counts.contains_key(*event)).collect();
-    assert!(missing.is_empty(), "never: {missing:#?}, but {counts:#?}");
+    assert!(missing.is_empty(), "missing events: {missing:#?}; observed: {counts:#?}");
 }
 
 fn sequence(dice: &mut Dice, counts: &mut Counts) {
@@ -75,7 +76,7 @@ fn sequence(dice: &mut Dice, counts: &mut Counts) {
         time_ms = choose::time_ms(&model, time_ms, dice);
         let choices: Vec<u64> = (0..1 + dice.below(8)).map(|_| dice.next()).collect();
         let batch = choose::batch(&model, time_ms, &choices);
-        note(counts, "a time went back", time_ms < model.time_ms);
+        note(counts, "the clock went backward", time_ms < model.time_ms);
         note(counts, "a batch of several commands", batch.len() > 1);
         model.begin(time_ms);
         for command in &batch {
@@ -95,24 +96,24 @@ fn note(counts: &mut Counts, event: &'static str, happened: bool) {
 
 fn look_at_answer(answer: &Answer, counts: &mut Counts) {
     let event = match answer {
-        Answer::Topic(_) => "answered: topic",
-        Answer::Group(_) => "answered: group",
-        Answer::Recalled(_) => "answered: recalled",
-        Answer::Changed(_) => "answered: changed",
+        Answer::Topic(_) => "reply: topic",
+        Answer::Group(_) => "reply: group",
+        Answer::Recalled(_) => "reply: recalled",
+        Answer::Changed(_) => "reply: changed",
         Answer::Fired { delivered, checks, given_up } => {
-            note(counts, "fired", *delivered > 0);
-            note(counts, "answered: checks", !checks.is_empty());
-            note(counts, "answered: given up", !given_up.is_empty());
+            note(counts, "a timer fired", *delivered > 0);
+            note(counts, "reply: checks", !checks.is_empty());
+            note(counts, "reply: check limit reached", !given_up.is_empty());
             return;
         }
         Answer::Ended(ended) => match ended.how() {
-            How::Committed => "answered: committed",
-            How::RolledBack => "answered: rolled back",
-            _ => "answered: given up before",
+            How::Committed => "reply: committed",
+            How::RolledBack => "reply: rolled back",
+            _ => "reply: check limit reached earlier",
         },
         Answer::Refused(why) => {
-            let known = EVENTS.iter().find(|event| event.strip_prefix("answered: ") == Some(*why));
-            known.unwrap_or_else(|| panic!("{why} is not in the list"))
+            let known = EVENTS.iter().find(|event| event.strip_prefix("reply: ") == Some(*why));
+            known.unwrap_or_else(|| panic!("rejection {why} is missing from EVENTS"))
         }
         Answer::Sent(_) | Answer::CheckedOut(_) | Answer::Moved(_) | Answer::Done => return,
     };
@@ -128,7 +129,7 @@ fn look_at_command(
 ) {
     match (command, answer) {
         (Command::Send(send), Answer::Sent(sent)) => {
-            note(counts, "a repeated send", sent.iter().any(|it| it.repeated));
+            note(counts, "a duplicate send", sent.iter().any(|it| it.repeated));
             let halves = before.halves.keys().cloned();
             let ids: Vec<(u32, String)> = halves.collect();
             let known = |at: usize| {
@@ -141,7 +142,7 @@ fn look_at_command(
         (Command::Checkout(checkout), Answer::CheckedOut(granted)) => {
             let parts = &checkout.queues;
             let rereads = parts.iter().any(|part| !part.reread.is_empty()) && !granted.is_empty();
-            note(counts, "a checkout by an attempt that reads again", rereads);
+            note(counts, "a pop reread messages for the same attempt ID", rereads);
             note(counts, "a message at its second attempt", granted.iter().any(|it| it.2 == 2));
             let refused = parts.iter().any(|part| {
                 part.reread.iter().any(|offset| {
@@ -151,25 +152,25 @@ fn look_at_command(
                     same && !granted.iter().any(|it| (it.0, it.1) == (part.queue_id, *offset))
                 })
             });
-            note(counts, "a run that may not be read again", refused);
+            note(counts, "a reread was rejected", refused);
             let fifo = before.groups[&checkout.group_id].fifo;
             let held = parts.iter().any(|part| !part.held.is_empty());
-            note(counts, "a message was held back", held);
+            note(counts, "a message was deferred", held);
             let chosen: usize = parts.iter().map(|part| part.taken.len()).sum();
             let again: usize = parts.iter().map(|part| part.again.len() + part.reread.len()).sum();
-            note(counts, "a checkout that came too late", chosen > 0 && granted.is_empty());
+            note(counts, "a stale pop delivered nothing", chosen > 0 && granted.is_empty());
             let short = fifo && !granted.is_empty() && granted.len() < chosen + again;
-            note(counts, "a checkout of a fifo group held back what it took", short);
+            note(counts, "a FIFO pop deferred a selected message", short);
             let run = parts.iter().any(|part| {
                 let mut message_groups: Vec<_> =
                     part.taken_message_groups.iter().filter(|it| **it != 0).collect();
                 message_groups.sort_unstable();
                 message_groups.windows(2).any(|two| two[0] == two[1])
             });
-            note(counts, "a checkout with several of one message group", run);
+            note(counts, "a pop selected several messages of one message group", run);
         }
         (Command::ChangeInvisible(_), Answer::Changed(delivery)) => {
-            note(counts, "a repeated change", *delivery != after.command);
+            note(counts, "a duplicate invisible time change", *delivery != after.command);
         }
         (Command::DeadLetter(_), Answer::Done) => {
             let count = |model: &Model| {
@@ -182,7 +183,7 @@ fn look_at_command(
         (Command::SetOffsets(reset), Answer::Done) => {
             let consumption = before.consumptions.get(&(reset.group_id, reset.topic_id));
             let out = consumption.is_some_and(|it| it.queues.iter().any(|it| !it.out.is_empty()));
-            note(counts, "a reset with something out", out);
+            note(counts, "a reset with messages in flight", out);
         }
         (Command::Redrive(redrive), Answer::Moved(count)) => {
             let from = before.topics.get(&redrive.topic_id);
@@ -190,14 +191,14 @@ fn look_at_command(
             note(counts, "a dead letter was redriven", *count > 0 && dead);
         }
         (Command::Discard(_), Answer::Moved(count)) => {
-            note(counts, "something discarded", *count > 0);
+            note(counts, "a message was discarded", *count > 0);
         }
         (Command::Trim(trim), _) => {
             let messages = |model: &Model| {
                 let queues = model.topics.values().flat_map(|topic| &topic.queues);
                 queues.map(|queue| queue.messages.len()).sum::<usize>()
             };
-            note(counts, "a trim that deleted something", messages(after) < messages(before));
+            note(counts, "a trim that deleted messages", messages(after) < messages(before));
             let refused = trim.before_log_index > after.trimmed_before;
             note(counts, "a trim that did nothing", refused);
         }
@@ -207,8 +208,8 @@ fn look_at_command(
                     timer.check == check && timer.message.order > before.records_written()
                 })
             };
-            note(counts, "a delayed message was carried", moved(false));
-            note(counts, "a half message was carried", moved(true));
+            note(counts, "a delayed message was relocated", moved(false));
+            note(counts, "a half message was relocated", moved(true));
         }
         _ => (),
     }

@@ -1,6 +1,6 @@
-//! Random numbers from one seed, so that a failing sequence can be made shorter.
+//! A seeded random number generator, so that proptest can reproduce and shrink a failing sequence.
 
-/// SplitMix64.
+/// A SplitMix64 generator.
 pub struct Dice(pub u64);
 
 impl Dice {
@@ -12,7 +12,7 @@ impl Dice {
         z ^ (z >> 31)
     }
 
-    /// One of `0..end`.
+    /// Returns a number in `0..end`, or 0 if `end` is 0.
     pub fn below(&mut self, end: u64) -> u64 {
         self.next() % end.max(1)
     }
@@ -29,7 +29,7 @@ impl Dice {
         }
     }
 
-    /// About this share of `from`.
+    /// Returns a random subset that includes each item with a probability of `percent` percent.
     pub fn some<T: Clone>(&mut self, from: &[T], percent: u64) -> Vec<T> {
         from.iter().filter(|_| self.chance(percent)).cloned().collect()
     }

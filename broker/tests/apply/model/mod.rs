@@ -1,8 +1,10 @@
-//! Random commands against the state machine and against a simple model of it.
+//! Model-based test: applies random commands to the state machine and to a reference model.
 //!
-//! What is compared after each entry: replies, readable messages, cursors, what is out, held back, due,
-//! pending. In numbers that differ between replicas that got their commands in different entries (log
-//! indexes, nonces, timers) the model has its own, and a [`trial::Run`] translates.
+//! After each log entry, the test compares replies, readable messages, cursors, in-flight, deferred
+//! and due messages, timers and pending transactions.
+//!
+//! Log indexes, nonces and timers depend on how commands are batched into log entries. The model
+//! therefore numbers them independently, and `Run` translates between the model and a replica.
 
 mod choose;
 mod coverage;
@@ -15,8 +17,8 @@ use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
 use trial::Trial;
 
-/// Few cases and long ones: each opens five databases. The shard `large` of `make extended` sets
-/// `PROPTEST_CASES` to run more.
+/// Returns a configuration with few but long cases, because each case opens several databases. The
+/// `large` shard of `make extended` sets `PROPTEST_CASES` to run more.
 fn config() -> ProptestConfig {
     let regressions = FileFailurePersistence::WithSource("regressions");
     let default = ProptestConfig::default();
@@ -32,7 +34,8 @@ fn config() -> ProptestConfig {
 proptest! {
     #![proptest_config(config())]
 
-    /// Each list of seeds is what arrives together: chosen from the same state, as a leader does.
+    /// Each inner list of seeds generates one batch. Like a leader, the generator chooses all
+    /// commands of a batch from the same applied state.
     #[test]
     fn apply_does_what_the_model_does(
         batches in prop::collection::vec(

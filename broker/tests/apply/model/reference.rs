@@ -1,7 +1,8 @@
-//! The model: what each command does, in the most obvious code.
+//! The reference model: the simplest possible implementation of each command.
 //!
-//! Nonces, timers and log indexes in commands are its own numbers: a delivery is named by the number
-//! of the command that made it, a timer by the number of its message, an entry by that of its batch.
+//! The model uses its own numbers instead of nonces, timers and log indexes. It identifies a
+//! delivery by the number of the command that made it, a timer by the number of its message, and a
+//! log entry by the number of its batch.
 
 use std::collections::BTreeMap;
 
@@ -15,6 +16,7 @@ use raftmq_proto::raftmq::ended_record::How;
 
 const HOUR_MS: u64 = 3_600_000;
 
+/// A consumer group ID and a topic ID.
 pub type Ids = (u32, u32);
 
 #[derive(Clone, Debug, PartialEq)]
@@ -25,11 +27,11 @@ pub struct Message {
     pub message_group: u64,
     pub stored_ms: u64,
     pub dead_letter: bool,
-    /// Batch that holds the record.
+    /// The batch that contains the record.
     pub written: u64,
-    /// Batch that put it into its queue.
+    /// The batch that enqueued the message.
     pub placed: u64,
-    /// Place of the record in the order of all records.
+    /// The sequence number of the record among all records.
     pub order: u64,
 }
 
@@ -46,7 +48,7 @@ pub struct Topic {
     pub queues: Vec<Queue>,
 }
 
-/// A message that is with a consumer, or held back (attempt 0).
+/// An in-flight message, or a deferred message if `attempt` is 0.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Out {
     pub attempt: u32,
@@ -56,13 +58,13 @@ pub struct Out {
     pub owner: String,
     pub message_group: u64,
     pub attempt_hash: u64,
-    /// The delivery it was until its invisible duration was changed.
+    /// The delivery number before the last change of the invisible time.
     pub changed_from: u64,
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct Progress {
-    /// Whether the group has begun to consume the queue.
+    /// Whether the group has started to consume the queue.
     pub begun: bool,
     pub cursor: u64,
     pub out: BTreeMap<u64, Out>,
@@ -76,10 +78,10 @@ pub struct Consumption {
 
 #[derive(Clone, Debug)]
 pub struct Timer {
-    /// Number of the message; checks have none.
+    /// The number of the delayed message, or 0 for a transaction check.
     pub number: u64,
     pub due_ms: u64,
-    /// Among those that are due at the same time.
+    /// The tie-breaker between timers with the same due time.
     pub order: u64,
     pub topic_id: u32,
     pub queue_id: u32,
@@ -108,11 +110,11 @@ pub enum Answer {
     Sent(Vec<Sent>),
     Topic(wire::TopicRecord),
     Group(wire::GroupRecord),
-    /// Queue, offset, attempt, delivery.
+    /// The queue ID, offset, attempt and delivery number of each popped message.
     CheckedOut(Vec<(u32, u64, u32, u64)>),
     Fired {
         delivered: u64,
-        /// Topic, transaction, record.
+        /// The topic ID, transaction ID and record of each transaction check.
         checks: Vec<(u32, String, String)>,
         given_up: Vec<u32>,
     },
@@ -128,7 +130,7 @@ pub enum Answer {
 pub struct Model {
     pub time_ms: u64,
     pub batch: u64,
-    /// Number of the command.
+    /// The sequence number of the most recent command.
     pub command: u64,
     pub topics: BTreeMap<u32, Topic>,
     pub groups: BTreeMap<u32, wire::GroupRecord>,
@@ -137,9 +139,9 @@ pub struct Model {
     pub halves: BTreeMap<(u32, String), Half>,
     pub ended: BTreeMap<(u32, String), wire::EndedRecord>,
     pub trimmed_before: u64,
-    /// Every receipt there ever was.
+    /// Every receipt that was ever issued.
     pub receipts: Vec<wire::Receipt>,
-    /// Every timer of a delayed message there ever was: topic, number, due time.
+    /// The topic ID, timer number and due time of every delayed message that was ever sent.
     pub handles: Vec<(u32, u64, u64)>,
     topic_count: u32,
     group_count: u32,
@@ -148,7 +150,8 @@ pub struct Model {
     recalled: BTreeMap<u64, String>,
 }
 
-/// Of the messages before `offset` and of its message group, each is consumed or satisfies `fine`.
+/// Returns whether FIFO order allows delivering `offset`: every earlier message of its message
+/// group is consumed or satisfies `fine`.
 pub fn is_its_turn(
     progress: &Progress,
     message_group: u64,
@@ -163,12 +166,12 @@ pub fn is_its_turn(
 }
 
 impl Model {
-    /// How many records were written.
+    /// Returns the number of records written so far.
     pub fn records_written(&self) -> u64 {
         self.record_count
     }
 
-    /// An entry begins.
+    /// Starts a new batch. The model's time never goes backward.
     pub fn begin(&mut self, time_ms: u64) {
         self.batch += 1;
         self.time_ms = self.time_ms.max(time_ms);
@@ -207,9 +210,9 @@ impl Model {
             Command::SetOffsets(it) => self.reset((it.group_id, it.topic_id), &it.queues, false),
             Command::CommitOffsets(it) => self.reset((it.group_id, it.topic_id), &it.queues, true),
             Command::UndeleteTopic(_) | Command::PurgeTopic(_) => {
-                unreachable!("its topics have no random id, so they are purged at once")
+                unreachable!("the model's topics have no random ID and are purged on deletion")
             }
-            Command::TrimQueues(_) => unreachable!("it does a part of a trim"),
+            Command::TrimQueues(_) => unreachable!("the model covers only full trims"),
             Command::Subscribe(command) => self.subscribe(command),
             Command::Unsubscribe(command) => Ok(self.unsubscribe(command)),
             Command::Fire(command) => Ok(self.fire(&command)),
@@ -220,15 +223,15 @@ impl Model {
             Command::CreateLiteTopics(_)
             | Command::SubscribeLite(_)
             | Command::ExpireLiteTopics(_)
-            | Command::LockQueues(_) => unreachable!("lite topics have a model of their own"),
+            | Command::LockQueues(_) => unreachable!("lite topics and locks are tested separately"),
             Command::NoteBackup(_)
             | Command::PutUser(_)
             | Command::DeleteUser(_)
             | Command::UpdateManifest(_)
-            | Command::SplitQueues(_) => unreachable!("they change no message"),
-            Command::AcceptLoss(_) => unreachable!("the model loses no entry"),
+            | Command::SplitQueues(_) => unreachable!("these commands do not affect messages"),
+            Command::AcceptLoss(_) => unreachable!("the model never loses log entries"),
             Command::Drain(_) | Command::JoinCluster(_) | Command::At(..) => {
-                unreachable!("there is one broker group")
+                unreachable!("the model has only one broker group")
             }
             Command::Carry(carry) => {
                 for carried in carry.records {
@@ -387,7 +390,7 @@ impl Model {
                 let half = Half { queue_id, stored_ms: self.time_ms, checks: 0, message };
                 self.halves.insert(key.clone(), half);
             }
-            Release::Newest { .. } => unreachable!("compacted topics have a model of their own"),
+            Release::Newest { .. } => unreachable!("compacted topics are tested separately"),
         }
         self.sent.insert(key, (self.time_ms, sent.clone()));
         sent
@@ -430,7 +433,7 @@ impl Model {
         }
     }
 
-    /// What there is of it, which may be nothing.
+    /// Returns the consumer state for `ids`, creating an empty state if there is none.
     fn consumption(&mut self, ids: Ids) -> &mut Consumption {
         let queues = vec![Progress::default(); self.topics[&ids.1].queues.len()];
         let none = Consumption { queues, subscriptions: Vec::new() };
@@ -464,7 +467,7 @@ impl Model {
             for offset in &part.dropped {
                 let Some(out) = progress.out.get(offset) else { continue };
                 let is_free = out.attempt == 0 || out.visible_at_ms <= now;
-                // Of what is held back of a message group only the first one can go.
+                // Only the first deferred message of a message group can be dropped.
                 let held = |it: &Out| {
                     it.attempt == 0
                         && it.message_group != 0
@@ -539,7 +542,8 @@ impl Model {
         }
     }
 
-    /// `false`: it is consumed.
+    /// Returns `true` if the receipt is valid, `false` if its message is consumed, and an error if
+    /// the receipt is stale or expired.
     fn is_current(&mut self, receipt: &wire::Receipt) -> Result<bool, &'static str> {
         let now = self.time_ms;
         match self.out(receipt) {
@@ -753,7 +757,7 @@ impl Model {
         }
     }
 
-    /// Rewrites the record of a timer, if the timer is still set.
+    /// Relocates the record of a timer, if the timer is still pending.
     fn carry(&mut self, timer: &wire::Timer) {
         self.record_count += 1;
         let same = |it: &Timer| it.due_ms == timer.due_ms && it.order == timer.log_index;

@@ -1,4 +1,4 @@
-//! What can be seen of a state: of the model's, and of a replica's in the same terms.
+//! The observable state of the model and of a replica, in a common form that can be compared.
 
 use std::collections::HashMap;
 
@@ -40,12 +40,12 @@ pub struct SeenMessage {
     pub dead_letter: bool,
 }
 
-/// Cursor, commit offset, and what is out or held back by offset.
+/// The queue ID, next offset, commit offset, and the in-flight or deferred messages by offset.
 pub type QueueSeen = (u32, u64, u64, Vec<(u64, Out)>);
 
 #[derive(Debug, PartialEq)]
 pub struct SeenConsumption {
-    /// Cursor, commit offset, what is out.
+    /// The cursor of each queue that the group has started to consume.
     pub queues: Vec<QueueSeen>,
     pub due: Vec<(u64, u32, u64)>,
     pub ready: Vec<(u32, u64)>,
@@ -163,13 +163,14 @@ fn consumption(queues: &[Progress], subscriptions: &[wire::Subscription]) -> See
     }
 }
 
-/// `deliveries`: the model's numbers by nonce.
+/// Returns the observable state of a replica. `deliveries` maps its nonces to the model's delivery
+/// numbers.
 pub fn of_replica(replica: &Replica, deliveries: &HashMap<u64, u64>) -> Seen {
     let state = replica.state.read();
     let view = state.view(&replica.store);
     let (needed_from, next_due_ms) = (view.needed_from(), view.next_due_ms());
     let read = |entry: &IndexEntry| {
-        assert!(entry.log_index >= needed_from, "{entry:?} is gone with what was trimmed");
+        assert!(entry.log_index >= needed_from, "{entry:?} points into the trimmed log");
         replica.read(entry)
     };
     let queues = |topic_id| {
@@ -230,11 +231,11 @@ pub fn of_replica(replica: &Replica, deliveries: &HashMap<u64, u64>) -> Seen {
         let timer = half.timer.unwrap();
         assert!(
             view.timers().iter().any(|it| it.0 == timer && it.1.check),
-            "nobody asks: {half:?}"
+            "half message has no check timer: {half:?}"
         );
     }
     let first_due_ms = seen.timers.first().map_or(u64::MAX, |timer| timer.due_ms);
-    assert!(next_due_ms <= first_due_ms, "fires too late: {next_due_ms} > {first_due_ms}");
+    assert!(next_due_ms <= first_due_ms, "next due time is too late: {next_due_ms} > {first_due_ms}");
     seen
 }
 

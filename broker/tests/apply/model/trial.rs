@@ -1,4 +1,4 @@
-//! One sequence of commands, given to a model and to replicas that live differently.
+//! Applies one command sequence to the model and to replicas that differ in batching and restarts.
 
 use std::collections::HashMap;
 
@@ -20,29 +20,32 @@ use super::seen;
 use super::seen::Seen;
 use crate::replica::Replica;
 
-/// Far from the beginning of the hours in which the state remembers.
+/// A start time far from zero, so that subtracting a deduplication or transaction window never
+/// saturates.
 const START_MS: u64 = 1_000_000_000_000;
 
 pub struct Trial {
     model: Model,
     time_ms: u64,
-    /// Gets each batch as one entry.
+    /// The replica that applies each batch as one log entry.
     whole: Run,
-    /// Gets each batch as several entries.
+    /// The replica that applies each batch as several log entries.
     split: Run,
-    /// Gets what `whole` gets, and restarts in between.
+    /// The replica that applies the same entries as `whole`, but randomly restarts or installs a
+    /// snapshot between them.
     restarting: Replica,
-    /// What `whole` got.
+    /// The entries that `whole` has applied, with their timestamps.
     entries: Vec<(u64, Vec<Command>)>,
 }
 
-/// A replica, and how it calls what the model has numbers for.
+/// A replica, and the mapping between the model's numbers and the replica's nonces, timers and log
+/// indexes.
 struct Run {
     replica: Replica,
     nonces: HashMap<u64, u64>,
     deliveries: HashMap<u64, u64>,
     timers: HashMap<u64, wire::Timer>,
-    /// First log index of each batch.
+    /// The first log index of each batch.
     batches: Vec<u64>,
 }
 
@@ -60,7 +63,7 @@ impl Trial {
         trial
     }
 
-    /// What arrives together, some time after the last batch.
+    /// Advances the clock, then generates, applies and checks one batch of commands.
     pub fn batch(&mut self, seed: u64, choices: &[u64]) {
         let mut dice = Dice(seed);
         self.time_ms = choose::time_ms(&self.model, self.time_ms, &mut dice);
@@ -78,7 +81,7 @@ impl Trial {
         let before = (self.restarting.next_index(), &translated);
         let replies = self.whole.apply(time_ms, &translated, &expected);
         assert_same(batch, &replies, &expected);
-        assert_eq!(self.whole.seen(), expected_state, "after {batch:#?}, really {before:#?}");
+        assert_eq!(self.whole.seen(), expected_state, "after {batch:#?}, applied as {before:#?}");
 
         let again = self.restarting.apply(time_ms, &translated);
         let again = self.whole.answers(again, &expected);
@@ -90,7 +93,7 @@ impl Trial {
             _ => (),
         }
         let restarted = seen::of_replica(&self.restarting, &self.whole.deliveries);
-        assert_eq!(restarted, expected_state, "a restart after {batch:#?}");
+        assert_eq!(restarted, expected_state, "restarting replica after {batch:#?}");
 
         let translated_for_split = self.split.begin(batch);
         let (mut rest, mut expected_rest) = (&translated_for_split[..], &expected[..]);
@@ -105,7 +108,8 @@ impl Trial {
         self.entries.push((time_ms, translated));
     }
 
-    /// The whole sequence gives the same once more, and a restart changes nothing.
+    /// Checks that replaying the whole sequence gives the same state hash, and that a restart does
+    /// not change the state.
     pub fn end(mut self) {
         let mut replay = Replica::new();
         for (time_ms, commands) in &self.entries {
@@ -122,7 +126,7 @@ impl Trial {
 
 fn assert_same(batch: &[Command], answers: &[Answer], expected: &[Answer]) {
     for ((command, answer), expected) in batch.iter().zip(answers).zip(expected) {
-        assert_eq!(answer, expected, "to {command:#?} in {batch:#?}");
+        assert_eq!(answer, expected, "reply to {command:#?} in {batch:#?}");
     }
     assert_eq!(answers.len(), expected.len());
 }
@@ -139,7 +143,8 @@ impl Run {
         }
     }
 
-    /// The commands of the next batch as this replica's leader would put them.
+    /// Starts a batch and translates its commands into the form that this replica's leader would
+    /// propose.
     fn begin(&mut self, batch: &[Command]) -> Vec<Command> {
         self.batches.push(self.replica.next_index());
         batch.iter().map(|command| self.translate(command.clone())).collect()
@@ -178,7 +183,7 @@ impl Run {
         command
     }
 
-    /// The timers whose records have these texts.
+    /// Translates a relocation by matching each record's content to a timer of this replica.
     fn carry(&self, carry: &Carry) -> Carry {
         let state = self.replica.state.read();
         let timers = state.view(&self.replica.store).timers();
@@ -194,7 +199,8 @@ impl Run {
         Carry { records: carried.collect() }
     }
 
-    /// The replies in the model's terms; new names are learned from those that are expected.
+    /// Converts replies to the model's form, and learns new nonces and timers by pairing each reply
+    /// with the expected reply.
     fn answers(&mut self, replies: Vec<CommandReply>, expected: &[Answer]) -> Vec<Answer> {
         let both = replies.into_iter().zip(expected);
         both.map(|(reply, expected)| self.answer(reply, expected)).collect()
@@ -257,7 +263,7 @@ impl Run {
             CommandReply::Ended(ended) => Answer::Ended(ended),
             CommandReply::Moved { count } => Answer::Moved(count),
             CommandReply::SubscribedLite { .. } | CommandReply::Locked(_) => {
-                unreachable!("lite topics have a model of their own")
+                unreachable!("lite topics and queue locks are tested separately")
             }
             CommandReply::Changed { nonce } => Answer::Changed(delivery(&nonce)),
             CommandReply::Done => Answer::Done,
@@ -276,8 +282,8 @@ impl Run {
                 | Rejection::TooManyLiteSubscriptions { .. } => "lite",
                 Rejection::UserNotFound(_)
                 | Rejection::UserChanged(_)
-                | Rejection::TooManyUsers(_) => unreachable!("users have no messages"),
-                Rejection::TopicMoved => unreachable!("there is one broker group"),
+                | Rejection::TooManyUsers(_) => unreachable!("the model has no users"),
+                Rejection::TopicMoved => unreachable!("the model has only one broker group"),
             }),
         }
     }

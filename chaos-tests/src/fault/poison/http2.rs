@@ -1,9 +1,9 @@
-//! Just enough of HTTP/2 to say wrong things with it (RFC 9113, RFC 7541).
+//! A minimal HTTP/2 encoder for building malformed input (RFC 9113, RFC 7541).
 
-/// What a client says first.
+/// The client connection preface.
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Types of frames.
+// Frame types.
 pub(super) const DATA: u8 = 0;
 pub(super) const HEADERS: u8 = 1;
 pub(super) const RST_STREAM: u8 = 3;
@@ -14,17 +14,17 @@ pub(super) const CONTINUATION: u8 = 9;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 
-/// Largest payload that a server must take.
+/// The largest frame payload that every server must accept.
 const FRAME_BYTES_MAX: usize = 16_384;
 
-/// A frame that says that it is as long as it is.
+/// Encodes a frame with the correct length.
 pub(super) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let mut frame = frame_head(payload.len() as u32, kind, flags, stream);
     frame.extend_from_slice(payload);
     frame
 }
 
-/// The head of a frame that claims this length.
+/// Encodes a frame header that declares `length`.
 pub(super) fn frame_head(length: u32, kind: u8, flags: u8, stream: u32) -> Vec<u8> {
     let mut head = length.to_be_bytes()[1..].to_vec();
     head.extend_from_slice(&[kind, flags]);
@@ -32,12 +32,12 @@ pub(super) fn frame_head(length: u32, kind: u8, flags: u8, stream: u32) -> Vec<u
     head
 }
 
-/// Preface and empty settings.
+/// Encodes the connection preface followed by an empty SETTINGS frame.
 pub(super) fn opening() -> Vec<u8> {
     [PREFACE, &frame(SETTINGS, 0, 0, &[])].concat()
 }
 
-/// The head of a gRPC call; more headers follow without `END_HEADERS`.
+/// Encodes the HEADERS frame of a gRPC request. `ends` sets the `END_HEADERS` flag.
 pub(super) fn call_head(stream: u32, path: &str, ends: bool) -> Vec<u8> {
     let fields = [
         (":method", "POST"),
@@ -55,13 +55,13 @@ pub(super) fn call_head(stream: u32, path: &str, ends: bool) -> Vec<u8> {
     frame(HEADERS, if ends { END_HEADERS } else { 0 }, stream, &block)
 }
 
-/// A header field, as a literal that is not remembered.
+/// Encodes a header field as an HPACK literal without indexing.
 pub(super) fn field(name: &str, value: &str) -> Vec<u8> {
     [&[0], &integer(name.len())[..], name.as_bytes(), &integer(value.len()), value.as_bytes()]
         .concat()
 }
 
-/// An integer with a prefix of seven bits.
+/// Encodes an HPACK integer with a 7-bit prefix.
 fn integer(mut value: usize) -> Vec<u8> {
     if value < 127 {
         return vec![value as u8];
@@ -76,7 +76,7 @@ fn integer(mut value: usize) -> Vec<u8> {
     bytes
 }
 
-/// The message of a call, behind a gRPC prefix that claims `length`.
+/// Encodes `message` as DATA frames, with a gRPC prefix that declares `length`.
 pub(super) fn message(stream: u32, length: u32, message: &[u8]) -> Vec<u8> {
     let mut body = vec![0];
     body.extend_from_slice(&length.to_be_bytes());
@@ -90,7 +90,7 @@ pub(super) fn message(stream: u32, length: u32, message: &[u8]) -> Vec<u8> {
     frames
 }
 
-/// A whole call on a connection of its own, well-formed up to its message.
+/// Encodes a complete gRPC request for a new connection. Only `body` can be malformed.
 pub(super) fn call(path: &str, body: &[u8]) -> Vec<u8> {
     [opening(), call_head(1, path, true), message(1, body.len() as u32, body)].concat()
 }

@@ -1,4 +1,4 @@
-//! Draws one thing to send, and how to part.
+//! Generates random malformed input for one connection.
 
 use rand::seq::IndexedRandom;
 use rand::{Rng, RngCore};
@@ -8,29 +8,29 @@ use super::Door;
 use super::http2;
 use super::stranger;
 
-/// What is done once it was written.
+/// The action on a connection after its input is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Manner {
-    /// Wait for what the server does.
+    /// Reads until the server closes the connection or stops responding.
     Listen,
-    /// Close at once.
+    /// Closes the connection immediately.
     Leave,
-    /// Close with a reset.
+    /// Closes the connection with a TCP reset.
     Reset,
-    /// Stay, silent.
+    /// Keeps the connection open and idle.
     Hold,
 }
 
-/// Bytes of a connection.
+/// The bytes to send on a connection, and the action afterwards.
 pub(super) struct Input {
     pub bytes: Vec<u8>,
     pub manner: Manner,
-    /// On as many connections, one after the other.
+    /// The number of consecutive connections on which to send the bytes.
     pub times: u32,
 }
 
 impl Input {
-    /// Draws one for a port.
+    /// Generates a random input for the given kind of port.
     pub fn draw(door: Door, random: &mut ChaCha8Rng) -> Self {
         let kind = random.random_range(0..13);
         let once = |bytes, manner| Self { bytes, manner, times: 1 };
@@ -64,7 +64,7 @@ fn garbage(random: &mut ChaCha8Rng, bytes_max: usize) -> Vec<u8> {
     bytes
 }
 
-/// A TLS record of the type that opens a handshake, with nothing sensible in it.
+/// Returns a TLS handshake record with a random body.
 fn tls_garbage(random: &mut ChaCha8Rng) -> Vec<u8> {
     let body = garbage(random, 600);
     let claimed = if random.random_bool(0.5) { body.len() as u16 } else { random.random() };
@@ -72,7 +72,7 @@ fn tls_garbage(random: &mut ChaCha8Rng) -> Vec<u8> {
     [&[0x16, 3, minor][..], &claimed.to_be_bytes(), &body].concat()
 }
 
-/// Random frames behind a right beginning, some with lengths that do not come.
+/// Returns a valid HTTP/2 preface followed by random frames, some without their declared payload.
 fn frames(random: &mut ChaCha8Rng) -> Vec<u8> {
     let mut bytes = http2::opening();
     for _ in 0..random.random_range(1..20) {
@@ -89,8 +89,8 @@ fn frames(random: &mut ChaCha8Rng) -> Vec<u8> {
     bytes
 }
 
-/// Many cheap frames that each ask for work: calls that are taken back, pings, settings, headers
-/// without an end.
+/// Returns many cheap frames that each cause work for the server: immediately reset requests,
+/// pings, settings, or endless header continuations.
 fn flood(door: Door, random: &mut ChaCha8Rng) -> Vec<u8> {
     let mut bytes = http2::opening();
     let count = random.random_range(500..2000);
@@ -119,7 +119,7 @@ fn flood(door: Door, random: &mut ChaCha8Rng) -> Vec<u8> {
     bytes
 }
 
-/// The beginning of something right, up to any point in it.
+/// Returns a request that is truncated at a random point.
 fn half(door: Door, random: &mut ChaCha8Rng) -> Vec<u8> {
     let mut bytes = if door == Door::Http {
         b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n".to_vec()
@@ -130,7 +130,7 @@ fn half(door: Door, random: &mut ChaCha8Rng) -> Vec<u8> {
     bytes
 }
 
-/// A call whose message claims to be huge and is not.
+/// Returns a gRPC request that declares a huge message but contains a small one.
 fn claims(door: Door, random: &mut ChaCha8Rng) -> Vec<u8> {
     let length = [u32::MAX, 1 << 31, 200 << 20, 120 << 20, 60 << 20].choose(random);
     let message = http2::message(1, length.copied().unwrap_or(u32::MAX), &garbage(random, 30_000));

@@ -1,6 +1,6 @@
-//! Poison: what strangers, scanners, broken clients and misdirected nodes send to open ports.
+//! Sends the kind of input that scanners, broken clients and misdirected nodes send to open ports.
 //!
-//! Nothing of it may end a process, take its memory, be stored, or disturb the group.
+//! No input may crash a process, exhaust its memory, be stored, or disrupt the broker group.
 
 mod http2;
 mod input;
@@ -25,35 +25,35 @@ use super::{Effect, Field};
 use crate::cluster::Cluster;
 use crate::must;
 
-/// By how much a process may grow.
+/// The maximum allowed memory growth of a server.
 const GROWTH_BYTES_MAX: u64 = 200 << 20;
-/// By how much terms may grow: each election is one.
+/// The maximum allowed increase of the Raft term, which grows by one per election.
 const TERMS_MAX: u64 = 1000;
-/// Inputs on their way at a time.
+/// The number of concurrent senders.
 const WORKERS: u64 = 12;
-/// Pause of each worker: what is tried is what the inputs are, not how many fit.
+/// The pause between two inputs of a worker. The fault tests their content, not their rate.
 const PAUSE: Duration = Duration::from_millis(4);
-/// How long an answer is waited for.
+/// The timeout of one write or read.
 const ANSWER_LIMIT: Duration = Duration::from_millis(150);
-/// Connections that each worker keeps open in the middle of a word.
+/// The maximum number of connections that a worker keeps open with an incomplete request.
 const HELD_MAX: usize = 50;
 
-/// The port that gets it.
+/// The kind of port that receives the malformed input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Door {
-    /// Where clients connect, of every broker.
+    /// The client port of every broker.
     Client,
-    /// Where brokers talk to each other.
+    /// The peer port of every broker.
     Peer,
-    /// Where operators connect.
+    /// The admin port of every broker.
     Admin,
-    /// Metrics and probes, of brokers and name servers.
+    /// The metrics and health probe port of every broker and name server.
     Http,
-    /// The name servers'.
+    /// The client port of every name server.
     NameServer,
 }
 
-/// What was sent, and what came of it.
+/// Counts of the inputs sent and of their outcomes.
 #[derive(Default)]
 struct Tally {
     sent: AtomicU64,
@@ -116,18 +116,18 @@ pub(super) async fn poison(
     let grown_bytes = memory.growth_bytes().await?;
     field.cluster.ensure_alive()?;
     let (limit, grown) = (GROWTH_BYTES_MAX >> 20, grown_bytes >> 20);
-    must!(grown_bytes < GROWTH_BYTES_MAX, "a server grew by {grown} of {limit} MiB");
+    must!(grown_bytes < GROWTH_BYTES_MAX, "server memory grew by {grown} MiB (limit {limit} MiB)");
     let after = field.cluster.inventory().await?;
-    must!(inventory == after, "{inventory:?} became {after:?}");
+    must!(inventory == after, "metadata changed from {inventory:?} to {after:?}");
     let now = field.cluster.term().await?;
-    must!(now < term.saturating_add(TERMS_MAX), "from term {term} the group came to {now}");
+    must!(now < term.saturating_add(TERMS_MAX), "the term jumped from {term} to {now}");
 
     let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     let Tally { sent, answered, closed, held, refused } = &*tally;
     let (answered, closed) = (count(answered), count(closed));
     let evidence = format!(
-        "{} inputs, {answered} connections were answered, {closed} closed by the server, {} held \
-         open, {} refused; the largest server grew by {grown} MiB",
+        "{} inputs: {answered} connections got a response, {closed} were closed by the server, {} \
+         kept open, {} refused; server memory grew by at most {grown} MiB",
         count(sent),
         count(held),
         count(refused)
@@ -135,16 +135,16 @@ pub(super) async fn poison(
     Ok(Effect { is_seen: answered + closed > 0, evidence })
 }
 
-/// The beginning of a send that says that it is this long; the rest does not come.
+/// Returns the start of a send request that declares `length` bytes but never completes.
 pub(super) fn beginning_of_send(length: u32) -> Vec<u8> {
     let path = "/apache.rocketmq.v2.MessagingService/SendMessage";
     let head = [http2::opening(), http2::call_head(1, path, true)].concat();
     let begun = [&[0_u8][..], &length.to_be_bytes(), &[0; 1000]].concat();
-    // A server that is told of the end gives back at once what it has set aside.
+    // Omit END_STREAM, which would let the server free its buffer immediately.
     [head, http2::frame(http2::DATA, 0, 1, &begun)].concat()
 }
 
-/// Sends one input after the other.
+/// Sends random inputs to the servers, one at a time.
 struct Worker {
     door: Door,
     addresses: Vec<String>,
@@ -159,7 +159,7 @@ impl Worker {
             let address = self.addresses[self.random.random_range(0..self.addresses.len())].clone();
             let input = Input::draw(self.door, &mut self.random);
             for _ in 0..input.times {
-                // A server may close the door on us at any point; that is what is wanted.
+                // The server may close the connection at any point, which is the desired behaviour.
                 self.send(&address, &input).await.ok();
             }
             tokio::time::sleep(PAUSE).await;
@@ -172,7 +172,7 @@ impl Worker {
             add(&self.tally.refused);
         })?;
         add(&self.tally.sent);
-        // A server that has stopped reading must not block the others.
+        // A server that has stopped reading must not block the inputs for other servers.
         let written = tokio::time::timeout(ANSWER_LIMIT, stream.write_all(&input.bytes)).await;
         match (written, input.manner) {
             (Ok(Err(_)), _) => _ = add(&self.tally.closed),
@@ -189,7 +189,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Reads until the server closes, or says nothing more.
+    /// Reads until the server closes the connection or a read times out.
     async fn listen(&self, mut stream: TcpStream) {
         let (mut bytes, mut answered) = ([0; 4096], false);
         let closed = loop {

@@ -1,5 +1,5 @@
-//! Requests that are well-formed and absurd: wrong names, numbers at the ends of their ranges,
-//! members of other groups.
+//! Generates well-formed requests with invalid content: illegal names, extreme numbers, and members
+//! of other broker groups.
 
 use prost::Message as _;
 use prost_types::Duration;
@@ -11,10 +11,10 @@ use rand_chacha::ChaCha8Rng;
 
 use super::Door;
 
-/// A node id that nobody has.
+/// A node id that no broker has.
 const STRANGER: u64 = 99;
 
-/// Path and message of one.
+/// Returns the gRPC path and the encoded message of a random invalid request.
 pub(super) fn request(door: Door, random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
     match door {
         Door::Client => of_a_client(random),
@@ -29,7 +29,7 @@ fn number(random: &mut ChaCha8Rng) -> u64 {
     ends.choose(random).copied().unwrap_or(u64::MAX)
 }
 
-/// Never one that a topic or group may have.
+/// Returns a name that is never valid for a topic or consumer group.
 fn name(random: &mut ChaCha8Rng) -> String {
     let names =
         ["", "../../etc/passwd", "nul\0l", "a topic", "%", "\u{202e}kcab", "DROP TABLE topics;--"];
@@ -118,8 +118,8 @@ fn of_a_client(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
     }
 }
 
-/// As a member of another group would speak that was led here by an old address, and as a bit flip
-/// in a term looks.
+/// Returns a request as sent by a member of another broker group with a stale address, or one with
+/// a bit flip in its term.
 fn of_a_peer(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
     let vote = Some(wire::Vote {
         term: number(random),

@@ -1,5 +1,5 @@
-//! `raftmq backup create`: copies a snapshot of a follower, and the entries that no earlier backup has. The node serves
-//! those in tiered storage like the others.
+//! `raftmq backup create`: copies a snapshot, preferably from a follower, and the log entries that
+//! no earlier backup contains. The node serves entries in tiered storage like local ones.
 
 use std::time::Duration;
 
@@ -26,9 +26,9 @@ use crate::exit::Exit;
 use crate::exit::Failure;
 use crate::quantity;
 
-/// Size of a part of the log. It is held in memory.
+/// The target size of one log part, which is buffered in memory.
 const PART_BYTES: usize = 64 << 20;
-/// A node fails the request if it cannot build a snapshot within a minute.
+/// The request timeout. It exceeds the one minute that a node allows for building a snapshot.
 const ANSWER_WITHIN: Duration = Duration::from_secs(70);
 
 pub async fn create(
@@ -38,7 +38,7 @@ pub async fn create(
     mut meter: Meter,
 ) -> Result<Manifest, Failure> {
     let begun_ms = quantity::now_ms();
-    // The node keeps the snapshot, and the log after it, while this stream is open.
+    // The node pins the snapshot and the log after it while this stream is open.
     let (node, mut guard) = begin(admin).await?;
     let source = guard.message().await.map_err(broken_off)?;
     let source =
@@ -53,10 +53,10 @@ pub async fn create(
     let broker_group_id = format!("{:016x}", source.group_id);
     let earlier = manifest::newest_of(store, &broker_group_id).await?;
     let mut log = earlier.map_or_else(Vec::new, |earlier| earlier.log);
-    // Retention has deleted the others.
+    // Drop the parts whose entries retention has deleted.
     log.retain(|part| part.last_index >= first_index);
     if log.first().zip(needed).is_some_and(|(part, needed)| part.first_index > needed) {
-        tracing::warn!("the last backup lacks old messages: copying the whole log again");
+        tracing::warn!("the previous backup lacks old messages; copying the whole log again");
         log.clear();
     }
     let mut there = 0;
@@ -66,7 +66,7 @@ pub async fn create(
     }
     if there < log.len() {
         tracing::warn!(
-            "a file of the last backup is missing or damaged: copying the log again from there on"
+            "a file of the previous backup is missing or corrupt; copying the log again from there"
         );
         log.truncate(there);
     }
@@ -86,15 +86,16 @@ pub async fn create(
     };
     manifest.write(store).await?;
     let note = NoteBackupRequest { begun_ms };
-    // The node that was asked: others at --admin may be of another group.
+    // Record the backup on the source node, because other addresses in `--admin` may belong to
+    // another broker group.
     let noted = transfer.node.call(note, AdminClient::note_backup).await;
     if let Err(error) = noted {
-        tracing::warn!(%error, "the backup is complete, but the node could not update raftmq_backup_age_seconds");
+        tracing::warn!(%error, "backup complete, but failed to update raftmq_backup_age_seconds");
     }
     Ok(manifest)
 }
 
-/// Has a node build a snapshot: a follower, if one answers.
+/// Requests a snapshot from the first reachable follower, falling back to the leader.
 async fn begin(admin: &Admin) -> Result<(Admin, Streaming<BackupSource>), Failure> {
     let (mut causes, mut has_answered) = (Vec::new(), false);
     for at_leader in [false, true] {
@@ -141,13 +142,13 @@ impl Transfer<'_> {
             let (mut chunks, mut bytes) = (read.await?, Vec::new());
             while let Some(chunk) = chunks.message().await.map_err(broken_off)? {
                 if chunk.crc32c != crc32c::crc32c(&chunk.data) {
-                    return Err(broken_off(Status::data_loss("a chunk has a wrong checksum")));
+                    return Err(broken_off(Status::data_loss("checksum mismatch in a snapshot chunk")));
                 }
                 self.meter.add(chunk.data.len()).await;
                 bytes.extend_from_slice(&chunk.data);
             }
             if bytes.len() as u64 != file.size_bytes {
-                return Err(broken_off(Status::data_loss(format!("{} is too short", file.name))));
+                return Err(broken_off(Status::data_loss(format!("{} is truncated", file.name))));
             }
             let content = self.meter.watch(self.store, self.store.put(&bytes)).await?;
             files.push(SnapshotFile { name: file.name.clone(), content });
@@ -155,7 +156,8 @@ impl Transfer<'_> {
         Ok(files)
     }
 
-    /// Copies the entries after `parts`, or from `first_index` on, up to the last one that is committed.
+    /// Copies the committed entries that follow `parts`, or that start at `first_index` if `parts`
+    /// is empty.
     async fn log(
         &mut self,
         mut parts: Vec<LogPart>,
@@ -171,7 +173,8 @@ impl Transfer<'_> {
         }
     }
 
-    /// One attempt. Returns an index when everything has to be copied again, from there on.
+    /// Makes one attempt to copy the log. Returns `Some(index)` if the copy must restart from that
+    /// index.
     async fn copy_log(
         &mut self,
         parts: &mut Vec<LogPart>,
@@ -188,15 +191,17 @@ impl Transfer<'_> {
             is_behind = false;
             self.meter.add(chunk.frames.len()).await;
             if chunk.first_index > next {
-                // Retention has deleted entries meanwhile, of which the snapshot may still speak. The command by which
-                // they went is committed by now: the next attempt copies it, too.
+                // Retention has deleted entries during the backup, and the snapshot may still refer
+                // to them. The command that trimmed them is committed by now, so the next attempt
+                // copies it too.
                 return Ok(Some(chunk.first_index));
             }
             for (frame, raw) in format::decode_frames(chunk.frames).map_err(Failure::failed)? {
                 next = frame.index + 1;
                 match known.as_ref().filter(|known| known.last_index == frame.index) {
                     Some(known) if known.last_term == frame.term => (),
-                    // The group has lost what the backup has.
+                    // The terms differ, so the broker group has lost entries that the backup
+                    // contains.
                     Some(_) => return Ok(Some(first_index)),
                     None => gathered.add(&frame, &raw),
                 }
@@ -207,9 +212,9 @@ impl Transfer<'_> {
             }
         }
         if is_behind {
-            let text = "the node lacks entries that the last backup has";
+            let text = "the node lacks entries that the previous backup contains";
             return Err(Failure::new(Exit::Unavailable, text)
-                .hint("try again when it has caught up: `raftmq cluster status`"));
+                .hint("retry once the node has caught up: `raftmq cluster status`"));
         }
         if !gathered.frames.is_empty() {
             let stored = gathered.store(self.store);
@@ -219,7 +224,7 @@ impl Transfer<'_> {
     }
 }
 
-/// Entries on their way into the next part.
+/// Buffers the entries of the next log part.
 struct Gathered {
     frames: Vec<u8>,
     part: LogPart,
@@ -250,5 +255,5 @@ impl Gathered {
 
 fn broken_off(status: Status) -> Failure {
     let text = format!("the backup was interrupted: {}", status.message());
-    Failure::new(Exit::Unavailable, text).hint("there is no new backup; try again")
+    Failure::new(Exit::Unavailable, text).hint("no backup was created; try again")
 }

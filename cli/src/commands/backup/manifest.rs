@@ -1,4 +1,4 @@
-//! The contents of a backup, as its manifest lists them.
+//! The backup manifest: a checksummed JSON file that lists a backup's snapshot files and log parts.
 
 use raftmq_broker::command;
 use raftmq_raft_store::commit_log::format::Frame;
@@ -13,43 +13,43 @@ use crate::exit::Exit;
 use crate::exit::Failure;
 use crate::output;
 
-/// To be raised when older versions could not read it.
+/// The manifest format version. Increment it for any change that older versions cannot read.
 const FORMAT: u32 = 1;
 /// Placeholder for the checksum while it is computed.
 const NO_MD5: &str = "00000000000000000000000000000000";
 
-/// A group as it was at the last entry of `log`: its state at an earlier one, and the entries.
+/// One backup: a snapshot of a broker group, and log entries that extend to the end of the backup.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub struct Manifest {
     pub format: u32,
-    /// Of the manifest, with [`NO_MD5`] in this place.
+    /// The MD5 hash of the manifest, computed with [`NO_MD5`] in this field.
     pub manifest_md5: String,
     pub cluster: String,
     #[serde(rename = "group")]
     pub broker_group: String,
-    /// As `raftmq cluster status` shows it.
+    /// The broker group id in hexadecimal, as `raftmq cluster status` shows it.
     #[serde(rename = "group_id")]
     pub broker_group_id: String,
-    /// The node that was copied.
+    /// The node from which the backup was read.
     pub node_id: u64,
-    /// Milliseconds since 1970, like all times here.
+    /// The time at which the backup started, as Unix time in milliseconds.
     pub begun_ms: u64,
-    /// At least one, each going on where the one before ends.
+    /// The contiguous parts of the log. There is at least one.
     pub log: Vec<LogPart>,
-    /// Whether `log` also has the entries that tiered storage has moved.
+    /// Whether `log` includes the entries that were moved to tiered storage.
     pub with_tiered: bool,
-    /// The name that the snapshot had on the node.
+    /// The snapshot's id on the source node.
     pub snapshot_id: String,
     pub snapshot: Vec<SnapshotFile>,
 }
 
-/// What manifests of all formats have.
+/// The field that manifests of every format version share.
 #[derive(Deserialize)]
 struct Version {
     format: u32,
 }
 
-/// Entries of the log, as frames back to back.
+/// A contiguous range of log entries, stored as concatenated frames.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq, Serialize)]
 pub struct LogPart {
     #[serde(flatten)]
@@ -57,7 +57,7 @@ pub struct LogPart {
     pub first_index: u64,
     pub last_index: u64,
     pub last_term: u64,
-    /// When its last command was written, by the leader's clock.
+    /// The leader's time of the part's last command, as Unix time in milliseconds.
     pub last_written_ms: u64,
 }
 
@@ -73,16 +73,16 @@ impl Manifest {
         Self { format: FORMAT, ..Self::default() }
     }
 
-    /// Such as `broker-a-20261122T101500.123Z`.
+    /// Returns the backup's name, for example `broker-a-20261122T101500.123Z`.
     pub fn name(&self) -> String {
         let (seconds, ms) = (self.begun_ms / 1000, self.begun_ms % 1000);
         let time = output::time_ms(seconds * 1000).replace(['-', ':', 'Z'], "");
-        // Object stores write other characters in a way of their own.
+        // Replace the characters that object stores would escape.
         let is_special = |it: char| !it.is_ascii_alphanumeric() && !"-_.".contains(it);
         format!("{}-{time}.{ms:03}Z", self.broker_group.replace(is_special, "-"))
     }
 
-    /// Where it ends.
+    /// Returns the last log part.
     pub fn last(&self) -> LogPart {
         self.log.last().cloned().unwrap_or_default()
     }
@@ -92,12 +92,13 @@ impl Manifest {
         self.log.iter().map(|part| part.content.bytes).chain(snapshot).sum()
     }
 
-    /// The last entry that its state includes.
+    /// Returns the index of the last entry that the snapshot includes.
     pub fn snapshot_index(&self) -> Option<u64> {
         self.snapshot_id.rsplit('-').next()?.parse().ok()
     }
 
-    /// Says which entries are missing between the state and the log. A node deletes them when a backup pauses for long.
+    /// Describes the entries missing between the snapshot and the log, if any. A node deletes them
+    /// if a backup stalls for too long.
     pub fn hole(&self) -> Option<String> {
         let (needed, first) = (self.snapshot_index()? + 1, self.log.first()?.first_index);
         (first > needed).then(|| {
@@ -105,29 +106,30 @@ impl Manifest {
         })
     }
 
-    /// Completes the backup: from now on it exists.
+    /// Writes the manifest, which commits the backup.
     ///
     /// # Errors
-    /// It cannot be written, or a file of it is gone; or the log does not reach the snapshot: the address of the node may
-    /// have led to another one.
+    /// Fails if the manifest cannot be written, a file of the backup is missing, or the log and the
+    /// snapshot do not connect. The log can end before the snapshot if the source address led to
+    /// different nodes.
     pub async fn write(&self, store: &Store) -> Result<(), Failure> {
         if let Some(text) = self.hole() {
             return Err(
-                Failure::new(Exit::Unavailable, text).hint("there is no new backup; try again")
+                Failure::new(Exit::Unavailable, text).hint("no backup was created; try again")
             );
         }
         if self.snapshot_index() > Some(self.last().last_index) {
-            let text = "the log ends before the snapshot does: they may come from different nodes";
+            let text = "the log ends before the snapshot; they may come from different nodes";
             return Err(Failure::new(Exit::Unavailable, text).hint(
-                "there is no new backup; try again, with the address of one node in --admin",
+                "no backup was created; try again with the address of a single node in --admin",
             ));
         }
         let log = self.log.iter().map(|part| &part.content);
         for content in log.chain(self.snapshot.iter().map(|file| &file.content)) {
             if !store.still_has(content).await? {
-                let text = "files that were written a moment ago are gone: was the directory moved or unmounted?";
+                let text = "files of this backup have disappeared: was the directory moved or unmounted?";
                 return Err(
-                    Failure::new(Exit::Unavailable, text).hint("there is no new backup; try again")
+                    Failure::new(Exit::Unavailable, text).hint("no backup was created; try again")
                 );
             }
         }
@@ -138,15 +140,16 @@ impl Manifest {
     }
 
     async fn read(store: &Store, name: &str) -> Result<Self, Failure> {
-        let hint = || format!("to use the other backups there, move {name}.json to another place");
+        let hint = || format!("to use the other backups, move {name}.json out of this location");
         let damaged =
-            |why: String| Failure::failed(format!("backup {name} is damaged: {why}")).hint(hint());
+            |why: String| Failure::failed(format!("backup {name} is corrupt: {why}")).hint(hint());
         let text = store.manifest(name).await?;
         let Version { format } =
             serde_json::from_slice(&text).map_err(|error| damaged(error.to_string()))?;
         if format != FORMAT {
             let text = format!(
-                "backup {name} has format {format}, and raftmq {} reads {FORMAT}: use the version that made it",
+                "backup {name} has format {format}, but raftmq {} reads format {FORMAT}: use the \
+                 version that created the backup",
                 env!("CARGO_PKG_VERSION")
             );
             return Err(Failure::failed(text).hint(hint()));
@@ -157,12 +160,12 @@ impl Manifest {
         let unsealed = String::from_utf8_lossy(&text).replacen(expected, NO_MD5, 1);
         match md5(unsealed.as_bytes()) == *expected {
             true => Ok(manifest),
-            false => Err(damaged("its manifest has a wrong checksum".to_owned())),
+            false => Err(damaged("checksum mismatch in the manifest".to_owned())),
         }
     }
 }
 
-/// All backups, the oldest first.
+/// Returns all backups, oldest first.
 pub async fn all(store: &Store) -> Result<Vec<Manifest>, Failure> {
     store.check_directory()?;
     let mut all = Vec::new();
@@ -173,10 +176,10 @@ pub async fn all(store: &Store) -> Result<Vec<Manifest>, Failure> {
     Ok(all)
 }
 
-/// The newest backup of a group that can be read.
+/// Returns the newest readable backup of a broker group.
 pub async fn newest_of(store: &Store, broker_group_id: &str) -> Result<Option<Manifest>, Failure> {
     let mut names = store.names().await?;
-    // Those of one group by time.
+    // Within one broker group, names sort by time.
     names.sort();
     for name in names.iter().rev() {
         match Manifest::read(store, name).await {
@@ -190,7 +193,8 @@ pub async fn newest_of(store: &Store, broker_group_id: &str) -> Result<Option<Ma
     Ok(None)
 }
 
-/// The backups of one group, the one that ends first at the beginning, up to the one called `name`.
+/// Returns the backups of one broker group in log order, ending with the backup `name`, or with the
+/// latest one.
 pub async fn of_one_broker_group(
     store: &Store,
     name: Option<&str>,
@@ -205,17 +209,18 @@ pub async fn of_one_broker_group(
         all.iter().rfind(|it| is_meant(it)).ok_or_else(missing)?.broker_group_id.clone();
     let is_other = |manifest: &Manifest| manifest.broker_group_id != broker_group_id;
     if name.is_none() && all.iter().any(is_other) {
-        let failure = Failure::usage("there are backups of more than one group");
-        return Err(failure.hint("name one with --backup; `raftmq backup list` shows them"));
+        let failure = Failure::usage("this location has backups of more than one group");
+        return Err(failure.hint("select one with --backup; `raftmq backup list` shows them"));
     }
     all.retain(|manifest| !is_other(manifest));
-    // Not by the time when they began: that comes from clocks of several machines, and two may have run at once.
+    // Do not sort by start time, which comes from the clocks of different machines; also, two
+    // backups may have run concurrently.
     all.sort_by_key(|manifest| (manifest.last().last_term, manifest.last().last_index));
     all.truncate(all.iter().rposition(is_meant).map_or(0, |place| place + 1));
     Ok(all)
 }
 
-/// When the leader wrote an entry. Some hold no commands, and have no time.
+/// Returns the leader's time of an entry, or `None` for an entry without commands.
 pub fn written_ms(frame: &Frame) -> Option<u64> {
     if frame.kind != FrameKind::Normal {
         return None;
@@ -281,18 +286,18 @@ mod tests {
         assert_eq!(begun(&backups[1].name()).await, [2000]);
         assert_eq!(newest_of(&store, "1").await.unwrap().unwrap().begun_ms, 3000);
         assert!(newest_of(&store, "3").await.unwrap().is_none());
-        // The clock of another machine is behind.
+        // This backup was taken on a machine whose clock is behind.
         let content = store.put(b"entries").await.unwrap();
         let part = LogPart { content, last_index: 7, ..LogPart::default() };
         let late = Manifest { log: vec![part], ..manifest("1", 500) };
         late.write(&store).await.unwrap();
         let snapshot_id = "0000000001-00000000000000000008".to_owned();
         assert!(Manifest { snapshot_id, ..late.clone() }.write(&store).await.is_err());
-        // The share with its files was unmounted before it was complete.
+        // Simulate a network share that was unmounted before the backup completed.
         let elsewhere = Store::open(directory.path().join("new").to_str().unwrap()).unwrap();
         assert!(late.write(&elsewhere).await.is_err());
         assert_eq!(elsewhere.names().await.unwrap(), Vec::<String>::new());
-        assert!(all(&elsewhere).await.is_err(), "a misspelled directory is not an empty one");
+        assert!(all(&elsewhere).await.is_err(), "a missing directory must be an error");
         assert_eq!(begun(&late.name()).await, [1000, 3000, 500]);
         assert_eq!(begun(&backups[2].name()).await, [1000, 3000]);
 

@@ -1,8 +1,10 @@
-//! `raftmq backup restore` and `verify`: fill an empty data directory from a backup.
+//! `raftmq backup restore` and `raftmq backup verify`: rebuild a data directory from a backup.
 //!
-//! For a time between two backups, the state of the earlier one and the entries of the later one are put together.
+//! A restore to a time between two backups combines the earlier backup's snapshot with the later
+//! backup's log entries.
 //!
-//! The merge itself is the offline recovery of `raft-store`, as for `raftmq cluster recover`.
+//! The offline recovery in `raft-store` performs the merge, as it does for
+//! `raftmq cluster recover`.
 
 use std::path::Path;
 
@@ -23,18 +25,19 @@ use crate::exit::Failure;
 use crate::output;
 use crate::quantity;
 
-/// What makes a group as it was at a time.
+/// The snapshot and the log parts that reproduce a broker group at a point in time.
 #[derive(Debug)]
 pub struct Plan {
-    /// The newest backup of which nothing is later. `None`: the log has everything from the first entry on.
+    /// The newest usable backup that ends at or before `until_ms`. `None` if the log is replayed
+    /// from its first entry.
     base: Option<Manifest>,
     log: Vec<LogPart>,
-    /// Nothing that was written later belongs to it.
+    /// The restore point, as Unix time in milliseconds. Later entries are not restored.
     until_ms: u64,
 }
 
 impl Plan {
-    /// For the group of which these are the backups, the oldest first.
+    /// Plans a restore from the backups of one broker group, which must be sorted oldest first.
     pub fn new(backups: &[Manifest], until_ms: u64) -> Result<Self, Failure> {
         let is_early = |backup: &Manifest| backup.last().last_written_ms <= until_ms;
         let (early, late) = backups.split_at(backups.partition_point(is_early));
@@ -43,7 +46,8 @@ impl Plan {
             let log = base.as_ref().map_or_else(Vec::new, |base| base.log.clone());
             return Ok(Self { base, log, until_ms });
         };
-        // Not always after the last one: parts that were damaged are copied again, and two backups may have run at once.
+        // The next backup does not always continue the latest earlier one: corrupt parts are copied
+        // again, and two backups may have run concurrently.
         let joined = early.iter().rev().find_map(|base| {
             let place = next.log.iter().position(|part| *part == base.last())?;
             Some((Some(base.clone()), [&base.log[..], &next.log[place + 1..]].concat()))
@@ -59,21 +63,21 @@ impl Plan {
             (None, None) => {
                 let earliest = output::time_ms(next.last().last_written_ms);
                 let text =
-                    format!("the oldest backup shows the broker group as it was at {earliest}");
+                    format!("the earliest time that can be restored is {earliest}");
                 return Err(
-                    Failure::new(Exit::NotFound, text).hint("give that time, or a later one")
+                    Failure::new(Exit::NotFound, text).hint("pass that time or a later one as --until")
                 );
             }
             (None, Some(last)) => {
                 let end = output::time_ms(last.last().last_written_ms);
-                let text = format!("no backup has what was written after {end}");
-                return Err(Failure::new(Exit::NotFound, text).hint("give that time"));
+                let text = format!("no backup contains the entries written after {end}");
+                return Err(Failure::new(Exit::NotFound, text).hint("pass that time as --until"));
             }
         };
         Ok(Self { base, log, until_ms })
     }
 
-    /// Bytes that are read.
+    /// Returns the number of bytes that the restore reads.
     pub fn bytes(&self) -> u64 {
         let log: u64 = self.log.iter().map(|part| part.content.bytes).sum();
         let snapshot = self.base.iter().flat_map(|base| &base.snapshot);
@@ -115,16 +119,16 @@ impl Plan {
     ) -> Result<Report, Failure> {
         self.check_time(store).await?;
         let target = Target::empty(directory).map_err(|error| {
-            Failure::failed(error).hint("give a new or an empty directory, on a disk with room")
+            Failure::failed(error).hint("use a new or empty directory on a disk with enough free space")
         })?;
         let unfinished = |failure: Failure| {
-            failure.or_hint(format!("delete {}, and start over", directory.display()))
+            failure.or_hint(format!("delete {} and start over", directory.display()))
         };
         recovery.renew_ms = Some(quantity::now_ms());
         let report = self.merge(store, recovery, &target, meter).await.map_err(unfinished)?;
         if !report.is_complete() && !accepts_damage {
             return Err(self.damage(store, &report).await.hint(format!(
-                "delete {}, and start over; add --accept-damage to restore everything else",
+                "delete {} and start over; add --accept-damage to restore everything else",
                 directory.display()
             )));
         }
@@ -139,8 +143,8 @@ impl Plan {
         Ok(report)
     }
 
-    /// Reads and applies everything, with the state in the empty `directory`. Looks for the objects of tiered storage that
-    /// the backup needs and does not contain in `tier`.
+    /// Replays the whole backup, building the state in the empty `directory`. If `tier` is given,
+    /// checks that it has the tiered storage objects that the backup depends on.
     pub async fn verify(
         &self,
         store: &Store,
@@ -174,10 +178,10 @@ impl Plan {
         recovery::run(recovery, target, meter.output, self.bytes()).await
     }
 
-    /// Describes the entries that the backup lacks, and the first file that is at fault.
+    /// Builds an error that lists the missing entries and names the first unreadable file.
     async fn damage(&self, store: &Store, report: &Report) -> Failure {
         let gaps = || report.missing.iter().chain(&report.unapplied);
-        let mut cause = "the backup is damaged".to_owned();
+        let mut cause = "the backup is corrupt".to_owned();
         for part in &self.log {
             if gaps().any(|gap| gap.start <= part.last_index && part.first_index < gap.end)
                 && let Err(failure) = store.get(&part.content).await
@@ -189,12 +193,12 @@ impl Plan {
         Failure::failed(format!("{cause}\n{}", MissingView::from(report).text().trim_end()))
     }
 
-    /// Whether the log also has the entries that tiered storage had moved.
+    /// Returns whether the backup's log includes the entries that were moved to tiered storage.
     fn has_tiered(&self) -> bool {
         self.base.as_ref().is_none_or(|base| base.with_tiered)
     }
 
-    /// Refuses a time before the first entry, when the group had nothing yet.
+    /// Rejects a restore point before the first log entry.
     async fn check_time(&self, store: &Store) -> Result<(), Failure> {
         if self.base.is_some() {
             return Ok(());
@@ -205,9 +209,9 @@ impl Plan {
             match frames.iter().find_map(|(frame, _)| manifest::written_ms(frame)) {
                 Some(first_ms) if first_ms > self.until_ms => {
                     let earliest = output::time_ms(first_ms);
-                    let text = format!("the broker group had nothing before {earliest}");
+                    let text = format!("the broker group has no entries before {earliest}");
                     return Err(
-                        Failure::new(Exit::NotFound, text).hint("give that time, or a later one")
+                        Failure::new(Exit::NotFound, text).hint("pass that time or a later one as --until")
                     );
                 }
                 Some(_) => break,
@@ -224,7 +228,8 @@ mod tests {
 
     use super::*;
 
-    /// A backup whose parts of the log end with these entries, each written at ten times its index.
+    /// Builds a backup whose log parts end at the indexes `ends`. Each entry's time is ten times
+    /// its index.
     fn backup(first_index: u64, ends: &[u64]) -> Manifest {
         let mut manifest = Manifest::new();
         let mut first_index = first_index;
@@ -253,7 +258,7 @@ mod tests {
 
     #[test]
     fn a_time_between_two_backups_takes_both() {
-        // Retention has deleted entries 3 and 4 before the second one.
+        // Retention deleted entries 3 and 4 before the second backup.
         let backups = [backup(3, &[4, 6]), backup(5, &[6, 9])];
         let plan = Plan::new(&backups, 75).unwrap();
         assert_eq!((parts(&plan), plan.base.unwrap().last().last_index), (vec![4, 6, 9], 6));

@@ -1,7 +1,8 @@
-//! Where backups lie: a directory, or a bucket of an object store.
+//! Content-addressed storage for backups, in a directory or an object store bucket.
 //!
-//! A backup exists when its manifest does, which is written last. Everything else lies in `files/`, under the MD5 of
-//! its content and once for all backups that have it: `md5sum` can check it.
+//! A backup exists once its manifest exists, so the manifest is written last. All other content is
+//! stored in `files/` under its MD5 hash. Backups therefore share identical files, and `md5sum` can
+//! verify them.
 
 use std::io;
 use std::path::Path;
@@ -20,10 +21,10 @@ use crate::exit::Exit;
 use crate::exit::Failure;
 
 const MANIFEST: &str = ".json";
-/// Objects of tiered storage that are looked for at a time.
+/// The number of tiered storage objects that are checked concurrently.
 const ASKED_TOGETHER: usize = 16;
 
-/// What a file holds.
+/// The hash and the size of a stored file.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq, Serialize)]
 pub struct Content {
     pub md5: String,
@@ -33,11 +34,12 @@ pub struct Content {
 pub struct Store(Arc<Objects>);
 
 impl Store {
-    /// `place` is a directory, or a URL such as `s3://bucket/folder`.
+    /// Opens the store at `place`, a directory or a URL such as `s3://bucket/folder`.
     pub fn open(place: &str) -> Result<Self, Failure> {
         if place.is_empty() {
-            // For example an unset variable in a script. The files would go to the current directory.
-            return Err(Failure::usage("PLACE is an empty text: name a directory or a URL"));
+            // This is typically an unset variable in a script, and would write the files to the
+            // current directory.
+            return Err(Failure::usage("PLACE is empty: expected a directory or a URL"));
         }
         Objects::open(place).map(|objects| Self(Arc::new(objects))).map_err(Failure::usage)
     }
@@ -46,21 +48,22 @@ impl Store {
         &self.0
     }
 
-    /// See [`Objects::moved_bytes`].
+    /// Returns the number of bytes transferred so far; see [`Objects::moved_bytes`].
     pub fn moved_bytes(&self) -> u64 {
         self.0.moved_bytes()
     }
 
-    /// Fails when this is a directory that does not exist. The first backup makes it.
+    /// Fails if the store is a directory that does not exist. Only the first backup creates the
+    /// directory.
     pub fn check_directory(&self) -> Result<(), Failure> {
         let place = self.0.place();
         match self.is_bucket() || Path::new(place).exists() {
             true => Ok(()),
-            false => Err(Failure::new(Exit::NotFound, format!("there is no directory {place}"))),
+            false => Err(Failure::new(Exit::NotFound, format!("directory {place} does not exist"))),
         }
     }
 
-    /// Names of all backups.
+    /// Returns the names of all backups.
     pub async fn names(&self) -> Result<Vec<String>, Failure> {
         let listed = self.0.names().await;
         let files = listed.map_err(|error| self.failed("list", "backups", &error))?;
@@ -68,12 +71,13 @@ impl Store {
         Ok(names.map(str::to_owned).collect())
     }
 
-    /// The manifest of the backup `name`.
+    /// Reads the manifest of the backup `name`.
     pub async fn manifest(&self, name: &str) -> Result<Vec<u8>, Failure> {
         self.read(&format!("{name}{MANIFEST}")).await
     }
 
-    /// Completes the backup `name`, and deletes what killed ones have left unfinished.
+    /// Commits the backup `name` by writing its manifest, and deletes partial files left by killed
+    /// backups.
     pub async fn complete(&self, name: &str, manifest: &[u8]) -> Result<(), Failure> {
         self.write(&format!("{name}{MANIFEST}"), manifest).await?;
         for folder in ["", "files"] {
@@ -82,45 +86,48 @@ impl Store {
         Ok(())
     }
 
-    /// Stores content, unless it is there.
+    /// Stores `bytes`, unless identical content is already stored.
     pub async fn put(&self, bytes: &[u8]) -> Result<Content, Failure> {
         let content = Content { md5: md5(bytes), bytes: bytes.len() as u64 };
-        // S3 refuses to tell some users that a file is missing. If the store fails, so does the write.
+        // For some users, S3 returns an error instead of reporting a missing object. Ignoring
+        // errors is safe, because the write also fails if the store is broken.
         if !self.has(&content).await.unwrap_or(false) {
             self.write(&content.name(), bytes).await?;
         }
         Ok(content)
     }
 
-    /// Whether content is there, undamaged. Object stores check that themselves, and to read from them costs money.
+    /// Returns whether `content` is stored and intact. Files in a bucket are not read back, because
+    /// object stores verify integrity themselves and charge for reads.
     pub async fn has(&self, content: &Content) -> Result<bool, Failure> {
         let is_there = self.finds(&content.name(), content.bytes).await?;
         Ok(is_there && (self.is_bucket() || self.get(content).await.is_ok()))
     }
 
-    /// Whether content that was there a moment ago still is. Only a directory can go away in between, with a share that is
-    /// unmounted.
+    /// Returns whether content that was just stored still exists. Only a directory can disappear in
+    /// between, for example when a network share is unmounted.
     pub async fn still_has(&self, content: &Content) -> Result<bool, Failure> {
         Ok(self.is_bucket() || self.finds(&content.name(), content.bytes).await?)
     }
 
-    /// Reads content back. A failure when it is not what was stored.
+    /// Reads `content` and verifies its hash. Fails if the file is missing or corrupt.
     pub async fn get(&self, content: &Content) -> Result<Vec<u8>, Failure> {
         let name = content.name();
         let what = match self.0.read(&name).await {
             Ok(bytes) if md5(&bytes) == content.md5 => return Ok(bytes),
-            Ok(_) => "damaged",
+            Ok(_) => "corrupt",
             Err(error) if error.kind() == io::ErrorKind::NotFound => "missing",
             Err(error) => return Err(self.failed("read", &name, &error)),
         };
         Err(Failure::failed(format!(
-            "{name} in {} is {what}: make a new backup with `raftmq backup create`; if the broker group is gone, try \
-             another one with --backup",
+            "{name} in {} is {what}: make a new backup with `raftmq backup create`; if the broker \
+             group no longer exists, try another backup with --backup",
             self.0.place()
         )))
     }
 
-    /// Checks that this place, the `tier_to` of a group, has the objects of `segments` in their full length.
+    /// Checks that this store, a broker group's `tier_to`, has every object in `segments` with the
+    /// expected size.
     pub async fn check_tiered(&self, segments: &[StoredObject]) -> Result<(), Failure> {
         let mut missing = Vec::new();
         for some in segments.chunks(ASKED_TOGETHER) {
@@ -134,24 +141,25 @@ impl Store {
         }
         let Some(first) = missing.first() else { return Ok(()) };
         let text = format!(
-            "{} of the {} objects with old messages of the backup are missing in {} or have another size, the first is {first}",
+            "{} of the {} objects with the backup's old messages are missing from {} or have the \
+             wrong size; the first is {first}",
             missing.len(),
             segments.len(),
             self.0.place()
         );
         Err(Failure::failed(text).hint(
-            "a living group deletes them after retention_ms: bring them back from the versions that the store keeps, or make \
-             a new backup",
+            "a running broker group deletes them after retention_ms: restore them from the \
+             bucket's object versions, or make a new backup",
         ))
     }
 
-    /// Whether this is a URL, not a directory.
+    /// Returns whether the store is a bucket URL rather than a directory.
     fn is_bucket(&self) -> bool {
         self.0.place().contains("://")
     }
 
     async fn finds(&self, name: &str, bytes: u64) -> Result<bool, Failure> {
-        self.0.has(name, bytes).await.map_err(|error| self.failed("look for", name, &error))
+        self.0.has(name, bytes).await.map_err(|error| self.failed("check", name, &error))
     }
 
     async fn read(&self, name: &str) -> Result<Vec<u8>, Failure> {
@@ -163,12 +171,12 @@ impl Store {
     }
 
     fn failed(&self, verb: &str, name: &str, error: &io::Error) -> Failure {
-        Failure::failed(format!("could not {verb} {name} in {}: {error}", self.0.place()))
+        Failure::failed(format!("failed to {verb} {name} in {}: {error}", self.0.place()))
     }
 }
 
 impl Content {
-    /// Returns the name of its file in the store.
+    /// Returns the file's name in the store.
     pub fn name(&self) -> String {
         format!("files/{}", self.md5)
     }
@@ -194,7 +202,7 @@ mod tests {
         assert_eq!(store.get(&content).await.unwrap(), b"hello");
         let missing = Content { md5: "0".to_owned(), bytes: 1 };
         assert!(store.get(&missing).await.is_err());
-        assert_eq!(store.names().await.unwrap(), Vec::<String>::new(), "no manifest, no backup");
+        assert_eq!(store.names().await.unwrap(), Vec::<String>::new(), "a backup needs a manifest");
         store.complete("group-1", b"{}").await.unwrap();
         assert_eq!(store.names().await.unwrap(), ["group-1"]);
         assert_eq!(store.manifest("group-1").await.unwrap(), b"{}");
@@ -206,13 +214,13 @@ mod tests {
         let place = directory.path().join("new");
         keeps_what_it_is_given(place.to_str().unwrap()).await;
         assert!(Store::open("").is_err());
-        // Damaged data is stored again.
+        // Corrupt content is stored again.
         let store = Store::open(place.to_str().unwrap()).unwrap();
         let content = store.put(b"hello").await.unwrap();
         std::fs::write(place.join(content.name()), "jello").unwrap();
         assert_eq!(store.put(b"hello").await.unwrap(), content);
         assert_eq!(store.get(&content).await.unwrap(), b"hello");
-        // One backup was killed, and another one is running.
+        // Leave partial files from a killed backup and from a running backup.
         let [killed, running] = ["1.part", "2.part"].map(|name| place.join("files").join(name));
         std::fs::write(&running, "").unwrap();
         let two_days_ago = SystemTime::now() - Duration::from_secs(2 * 86_400);

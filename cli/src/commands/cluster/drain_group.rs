@@ -1,4 +1,5 @@
-//! `raftmq cluster drain-group`.
+//! `raftmq cluster drain-group`: directs producers away from a broker group and waits until it is
+//! empty.
 
 use std::time::Duration;
 use std::time::Instant;
@@ -18,21 +19,22 @@ use crate::output;
 use crate::output::OutputArgs;
 use crate::progress::Progress;
 
-/// Between two looks at what is left.
+/// The interval between polls of the remaining backlog.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
-/// Clients ask for routes every 30 s.
+/// The time without new messages after which the broker group counts as drained. Clients refresh
+/// their routes every 30 s.
 const QUIET: Duration = Duration::from_secs(35);
 
 #[derive(Args)]
 pub struct DrainGroupArgs {
-    /// The broker group
+    /// Broker group to drain
     name: String,
 
-    /// Let producers come back instead
+    /// Cancel the drain, so that producers send to the broker group again
     #[arg(long)]
     cancel: bool,
 
-    /// Do not wait: print what is left, and exit
+    /// Start the drain, print the remaining backlog, and exit without waiting
     #[arg(long, conflicts_with = "cancel")]
     no_wait: bool,
 }
@@ -40,16 +42,16 @@ pub struct DrainGroupArgs {
 #[derive(Serialize)]
 struct DrainView {
     broker_group: String,
-    /// Nothing is left, and no producer has sent anything for a while.
+    /// Whether the broker group is empty and has received no message for `QUIET`.
     can_be_removed: bool,
     unconsumed_count: u64,
-    /// The largest parts of these.
+    /// The largest backlogs that make up `unconsumed_count`.
     backlogs: Vec<BacklogView>,
-    /// Topics of type fifo that are still in this group.
+    /// The number of FIFO topics that have not moved to another broker group yet.
     fifo_topic_count: u64,
-    /// Compacted topics that have messages, up to ten.
+    /// Up to ten compacted topics that still have messages.
     compacted_topics: Vec<String>,
-    /// When the next delayed message is due, or the next transaction is checked.
+    /// The time at which the next delayed message or transaction check is due.
     #[serde(skip_serializing_if = "Option::is_none")]
     next_due: Option<String>,
     dead_letter_count: u64,
@@ -57,7 +59,7 @@ struct DrainView {
 
 #[derive(Serialize)]
 struct BacklogView {
-    /// Empty: nobody has ever consumed from the topic.
+    /// The consumer group, or empty if the topic has never been consumed.
     consumer_group: String,
     topic: String,
     count: u64,
@@ -68,7 +70,7 @@ pub async fn run(args: DrainGroupArgs, admin: &Admin, output: OutputArgs) -> Res
     let mut request = DrainBrokerGroupRequest { cancel: args.cancel, has_begun: false };
     let mut progress = Progress::new(output, 1);
     let mut answered = None;
-    // How many messages had been sent to the group, and since when.
+    // The broker group's count of sent messages, and the time at which it last changed.
     let mut quiet = (0, Instant::now());
     loop {
         let left = broker_group.call(request, AdminClient::drain_broker_group).await;
@@ -85,7 +87,7 @@ pub async fn run(args: DrainGroupArgs, admin: &Admin, output: OutputArgs) -> Res
         if args.cancel {
             let view = DrainView::new(args.name, left, false);
             return output.print(&view, |view| {
-                format!("producers send to broker group {} again", view.broker_group)
+                format!("drain canceled; producers send to broker group {} again", view.broker_group)
             });
         }
         if left.sent_count != quiet.0 {
@@ -128,32 +130,38 @@ fn waits_for(left: &DrainView) -> String {
     if let Some(BacklogView { consumer_group, topic, count }) = left.backlogs.first() {
         if consumer_group.is_empty() {
             return format!(
-                "nobody reads {count} messages of topic {topic}: consume them, or delete it in the whole cluster \
-                 with `raftmq topic delete {}`",
+                "no consumer group reads the {count} messages of topic {topic}: consume them, or \
+                 delete the topic from the whole cluster with `raftmq topic delete {}`",
                 names::quoted(topic)
             );
         }
         return format!(
-            "{} messages are not consumed, {count} of them by consumer group {consumer_group} in topic {topic}",
+            "{} messages are not consumed, {count} of them by consumer group {consumer_group} in \
+             topic {topic}",
             left.unconsumed_count
         );
     }
     if left.fifo_topic_count > 0 {
         let waits = left.next_due.as_ref().map_or_else(String::new, |time| {
-            format!(": those with delayed messages or transactions wait for these, the next one until {time}")
+            format!(
+                ": topics with delayed messages or open transactions wait for them; the next is \
+                 due at {time}"
+            )
         });
-        return format!("{} topics of type fifo are moving{waits}", left.fifo_topic_count);
+        return format!("{} FIFO topics are moving{waits}", left.fifo_topic_count);
     }
     if let Some(topic) = left.compacted_topics.first() {
         return format!(
-            "topic {topic} is compacted and cannot move: copy its messages to a topic of another broker group, and delete it"
+            "topic {topic} is compacted and cannot be moved: copy its messages to a topic in \
+             another broker group, then delete it"
         );
     }
     match &left.next_due {
-        Some(time) => format!("a delayed message or a transaction is due at {time}"),
+        Some(time) => format!("a delayed message or a transaction check is due at {time}"),
         None => format!(
-            "clients may not know the new routes yet. If this takes longer than {} s, pause the producers that still send \
-             here: the gRPC clients for Go, Rust and C++ do",
+            "clients may not have fetched the new routes yet. If this takes longer than {} s, \
+             pause the producers that still send to this broker group, as the gRPC clients for Go, \
+             Rust and C++ do",
             2 * QUIET.as_secs()
         ),
     }
@@ -167,7 +175,8 @@ fn text(left: &DrainView) -> String {
     };
     if left.dead_letter_count > 0 {
         text.push_str(&format!(
-            "\n{} dead letters go with it, unless you send them again first: raftmq dlq list --broker-group {}",
+            "\n{} dead letters will be lost with the broker group unless you redrive them first: \
+             raftmq dlq list --broker-group {}",
             left.dead_letter_count,
             names::quoted(name)
         ));

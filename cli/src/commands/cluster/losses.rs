@@ -1,4 +1,5 @@
-//! `raftmq cluster losses` and `raftmq cluster accept-loss`.
+//! `raftmq cluster losses` and `raftmq cluster accept-loss`: list log entries that have no intact
+//! copy, and accept their loss.
 
 use clap::Args;
 use raftmq_client::Admin;
@@ -17,7 +18,7 @@ use crate::output::OutputArgs;
 
 #[derive(Args)]
 pub struct AcceptLossArgs {
-    /// Log entries as `raftmq cluster losses` lists them, such as 412 or 500-730
+    /// Log indexes or ranges as listed by `raftmq cluster losses`, such as 412 or 500-730
     #[arg(required = true, value_parser = parse_range, value_name = "ENTRIES")]
     ranges: Vec<IndexRange>,
 }
@@ -29,7 +30,7 @@ fn parse_range(text: &str) -> Result<IndexRange, String> {
             Ok(IndexRange { first_index, next_index: last.saturating_add(1) })
         }
         _ => {
-            Err("expected a log index, or two in ascending order, such as 412 or 500-730"
+            Err("expected a log index or an ascending range, such as 412 or 500-730"
                 .to_owned())
         }
     }
@@ -37,7 +38,8 @@ fn parse_range(text: &str) -> Result<IndexRange, String> {
 
 #[derive(Serialize)]
 struct View {
-    /// Entries that no node and no object has, and whose loss has not been accepted.
+    /// Entries that are missing from every node and from the object store, and whose loss has not
+    /// been accepted.
     unavailable_entries: Vec<EntriesView>,
     accepted: Vec<LossView>,
     lost_messages: u64,
@@ -73,8 +75,9 @@ fn print(losses: &ListLossesResponse, admin: &Admin, output: OutputArgs) -> Resu
         }
         let ranges = losses.unavailable.iter().map(|it| format!("{}-{}", it.first_index, it.next_index - 1));
         format!(
-            "{}\nNo node and no object has these log entries intact: {}. If no copy can be brought back, remove their messages \
-             for good:\n  raftmq cluster accept-loss {}{}",
+            "{}\nNo node or object store has an intact copy of these log entries: {}. If no copy \
+             can be restored, remove their messages permanently:\n  \
+             raftmq cluster accept-loss {}{}",
             accepted.trim_end(),
             recovery::entries_text(&view.unavailable_entries),
             Vec::from_iter(ranges).join(" "),

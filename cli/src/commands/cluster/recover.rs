@@ -1,7 +1,9 @@
-//! `raftmq cluster recover`: a new group from what is left of one whose majority is gone for good.
+//! `raftmq cluster recover`: creates a new broker group from the surviving data of a group that has
+//! permanently lost its quorum.
 //!
-//! What only the lost nodes had is lost, so this is refused while one of them, or a survivor, may still run. It is also
-//! refused where it was done before: one group would split into two.
+//! Entries that only the lost nodes had are gone, so the command fails while any member of the old
+//! group may still be running. It also fails if the group has already been recovered, because a
+//! second recovery would split it in two.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -33,35 +35,39 @@ use crate::progress::LogProgress;
 
 #[derive(Args)]
 pub struct RecoverArgs {
-    /// Data directory of a surviving node; repeat it for each one that this machine can read
+    /// Data directory of a surviving node; repeat the flag for every one that this machine can read
     #[arg(long = "data-dir", required = true, value_name = "DIRECTORY")]
     data_dirs: Vec<PathBuf>,
 
-    /// Also use the newest backup of this broker group in this directory or bucket
+    /// Directory or bucket URL with backups; the newest backup of this broker group is used as an
+    /// additional source
     #[arg(long, value_name = "PLACE")]
     backup: Option<String>,
 
-    /// Also use the objects in the tier_to of this broker group
+    /// Tiered storage of this broker group (its tier_to setting), used as an additional source
     #[arg(long, value_name = "PLACE")]
     tier_to: Option<String>,
 
-    /// Write the new group into this empty directory [default: the most up-to-date --data-dir, whose old data is moved aside]
+    /// Empty directory for the new broker group [default: the most up-to-date --data-dir, whose old
+    /// data is moved aside]
     #[arg(long, value_name = "DIRECTORY")]
     into: Option<PathBuf>,
 
-    /// For the run without --execute: a directory with room for twice the state store [default: the system's temporary directory]
+    /// Working directory for the dry run; needs free space for twice the state store [default: the
+    /// system's temporary directory]
     #[arg(long, value_name = "DIRECTORY")]
     scratch: Option<PathBuf>,
 
-    /// Run the recovery; without this, the command only reports what the sources have and lack
+    /// Perform the recovery; without this flag, the command is a dry run that reports the available
+    /// and the missing data
     #[arg(long, requires = "broker_group_id")]
     execute: bool,
 
-    /// The id of the old broker group, as this command shows it without --execute
+    /// Id of the old broker group, as printed by the dry run; required with --execute
     #[arg(long = "group-id", value_name = "ID")]
     broker_group_id: Option<String>,
 
-    /// Accept the loss of what this command reports as missing
+    /// Recover even if data is missing or corrupt, accepting the loss that the dry run reports
     #[arg(long, requires = "execute")]
     accept_damage: bool,
 }
@@ -70,20 +76,20 @@ pub struct RecoverArgs {
 struct View {
     #[serde(rename = "group_id")]
     broker_group_id: String,
-    /// The most up-to-date one comes first.
+    /// The surviving nodes, most up-to-date first.
     nodes: Vec<NodeView>,
-    /// The last entry that any source has.
+    /// The index of the last entry in any source.
     last_index: u64,
-    /// When that was written. What was acknowledged later is missing.
+    /// The time at which the last entry was written. Anything acknowledged later is lost.
     last_written: String,
     #[serde(flatten)]
     missing: MissingView,
     /// Whether the recovery needs `--accept-damage`.
     is_damaged: bool,
     executed: bool,
-    /// The data directory of the new group.
+    /// The data directory of the new broker group.
     data_dir: String,
-    /// The folder that holds what that directory held before.
+    /// The directory to which the previous contents of `data_dir` were moved.
     replaced: Option<String>,
 }
 
@@ -94,23 +100,24 @@ struct NodeView {
     first_index: u64,
     last_index: u64,
     last_term: u64,
-    /// Entries before the last one that cannot be read.
+    /// The number of unreadable entries before the last intact entry.
     gap_entries: u64,
-    /// When its last command was written.
+    /// The time at which the node's last command was written.
     last_written: String,
-    /// Where its log cannot be read.
+    /// Descriptions of the corrupt parts of the node's log.
     damages: Vec<String>,
 }
 
 pub async fn run(args: RecoverArgs, output: OutputArgs) -> Result<(), Failure> {
     let survivors = args.data_dirs.iter().map(|directory| read(directory, output));
     let mut survivors = survivors.collect::<Result<Vec<_>, _>>()?;
-    // The term comes first: the last entries of an earlier one may never have been acknowledged.
+    // Compare terms before indexes: the last entries of an earlier term may never have been
+    // acknowledged.
     survivors.sort_by_key(|it| (Reverse(it.last), may_lack_end(it), it.damages.len()));
     let (best, broker_group_id) = (&survivors[0], format!("{:016x}", survivors[0].group_id));
     if let Some(other) = survivors.iter().find(|other| other.group_id != best.group_id) {
         let text = format!(
-            "these are nodes of two broker groups: {broker_group_id} and {:016x}",
+            "the data directories belong to different broker groups: {broker_group_id} and {:016x}",
             other.group_id
         );
         return Err(Failure::usage(text));
@@ -118,7 +125,7 @@ pub async fn run(args: RecoverArgs, output: OutputArgs) -> Result<(), Failure> {
     if args.execute {
         if args.broker_group_id.as_ref() != Some(&broker_group_id) {
             let text =
-                format!("--group-id is not that of this broker group, which is {broker_group_id}");
+                format!("--group-id does not match the id of this broker group, {broker_group_id}");
             return Err(Failure::usage(text));
         }
         check_that_nobody_runs(&survivors).await?;
@@ -146,8 +153,9 @@ pub async fn run(args: RecoverArgs, output: OutputArgs) -> Result<(), Failure> {
         let damage = format!("{}\n{}", view.nodes[0].damages.join("; "), view.missing.text());
         if view.is_damaged && !args.accept_damage {
             target.discard()?;
-            return Err(Failure::failed(format!("the data of node {} is damaged: {}", best.node_id, damage.trim())).hint(
-                "another node (--data-dir), --backup or --tier-to may have more. To accept this loss, add --accept-damage",
+            return Err(Failure::failed(format!("the data of node {} is corrupt or incomplete: {}", best.node_id, damage.trim())).hint(
+                "another node (--data-dir), --backup or --tier-to may have the missing entries. To \
+                 accept the loss, add --accept-damage",
             ));
         }
         let origin = format!(
@@ -185,7 +193,8 @@ async fn merge(
     recovery::run(recovery, target, output, bytes).await
 }
 
-/// Returns whether the node may have had entries after its last intact one. No report can list those.
+/// Returns whether the node may have had entries after its last intact entry. The report cannot
+/// list such entries.
 fn may_lack_end(survivor: &Survivor) -> bool {
     survivor
         .damages
@@ -200,11 +209,12 @@ fn read(directory: &Path, output: OutputArgs) -> Result<Survivor, Failure> {
             std::io::ErrorKind::ResourceBusy => Exit::Unavailable,
             _ => Exit::Failed,
         };
-        Failure::new(exit, format!("could not use {}: {error}", directory.display()))
+        Failure::new(exit, format!("failed to read {}: {error}", directory.display()))
     })
 }
 
-/// A majority that comes back would continue as the old group, beside the new one.
+/// Fails if a member of the old group may still be running, or has joined a recovered group. A
+/// quorum that came back would continue as the old group alongside the new one.
 async fn check_that_nobody_runs(survivors: &[Survivor]) -> Result<(), Failure> {
     let members: BTreeSet<_> = survivors.iter().flat_map(|it| &it.members).collect();
     let asked = members.into_iter().map(async |(node_id, address)| {
@@ -215,10 +225,10 @@ async fn check_that_nobody_runs(survivors: &[Survivor]) -> Result<(), Failure> {
     if objections.is_empty() {
         return Ok(());
     }
-    let text = format!("there must be no other broker group: {}", objections.join(", "));
+    let text = format!("recovery could split the broker group: {}", objections.join(", "));
     Err(Failure::new(Exit::Unavailable, text).hint(
-        "if a majority of the broker group can start, start it; otherwise stop these first. Add this node to a new group that \
-         is there already",
+        "if a quorum of the broker group can start, start it instead; otherwise stop these nodes \
+         first. If the group has already been recovered, add this node to the new group",
     ))
 }
 
@@ -281,11 +291,12 @@ fn text(view: &View, args: &RecoverArgs) -> String {
     let View { broker_group_id, last_written, data_dir, .. } = view;
     let next = if view.executed {
         let old = view.replaced.as_ref().map(|folder| {
-            format!("\nThe old data is in {folder}: delete it once the new group works.")
+            format!("\nThe old data is in {folder}: delete it once the new broker group works.")
         });
         format!(
-            "{data_dir} holds a new broker group. Start a node there. Start every other node with an empty data directory, \
-             and add it: raftmq cluster add-node HOST:PORT{}",
+            "{data_dir} holds a new broker group. Start a node on this directory. Then start each \
+             other node with an empty data directory, and add it: \
+             raftmq cluster add-node HOST:PORT{}",
             old.unwrap_or_default()
         )
     } else {
@@ -300,8 +311,9 @@ fn text(view: &View, args: &RecoverArgs) -> String {
             .chain(others)
             .filter_map(|(name, value)| Some(format!("--{name} {}", names::quoted(&value?))));
         format!(
-            "What the broker group acknowledged after {last_written} may be missing. If no majority can ever start again, make a \
-             new broker group in {data_dir}:\n  raftmq cluster recover {} --execute --group-id {broker_group_id}{}",
+            "Writes that the broker group acknowledged after {last_written} may be missing. If the \
+             quorum is permanently lost, create a new broker group in {data_dir}:\n  \
+             raftmq cluster recover {} --execute --group-id {broker_group_id}{}",
             Vec::from_iter(options).join(" "),
             if view.is_damaged { " --accept-damage" } else { "" }
         )

@@ -1,4 +1,4 @@
-//! `raftmq dlq peek`.
+//! `raftmq dlq peek`: shows dead letters without consuming them.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -19,14 +19,14 @@ use crate::output::OutputArgs;
 
 #[derive(Args)]
 pub struct PeekArgs {
-    /// The consumer group
+    /// Consumer group whose dead letters are shown
     group: String,
 
-    /// Messages to show per broker group, 1 to 100
+    /// Number of messages to show per broker group, 1 to 100
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100))]
     count: u32,
 
-    /// Begin at this offset [default: the last ones]
+    /// Start at this offset of the dead-letter queue [default: show the newest messages]
     #[arg(long)]
     offset: Option<u64>,
 }
@@ -43,7 +43,7 @@ pub async fn run(args: PeekArgs, admin: &Admin, output: OutputArgs) -> Result<()
     let peeked = admin.each(request, AdminClient::peek_messages).await;
     let parts = match peeked {
         Ok(parts) => parts,
-        // The topic is made with the first dead letter.
+        // The dead-letter topic is created only with the first dead letter.
         Err(error) if error.is_not_found() => {
             check_group(admin, &args.group).await?;
             Vec::new()
@@ -58,7 +58,7 @@ pub async fn run(args: PeekArgs, admin: &Admin, output: OutputArgs) -> Result<()
     });
     let letters: Vec<_> = letters.collect();
     output.print(&letters, |letters| match letters.is_empty() {
-        true => format!("consumer group {} has no dead letters there", args.group),
+        true => format!("consumer group {} has no dead letters in this range", args.group),
         false => letters.iter().map(text).collect(),
     })
 }
@@ -66,16 +66,16 @@ pub async fn run(args: PeekArgs, admin: &Admin, output: OutputArgs) -> Result<()
 #[derive(Serialize)]
 struct LetterView {
     message_id: String,
-    /// Empty: there is only one.
+    /// The message's broker group, or empty if the cluster has only one.
     #[serde(skip_serializing_if = "String::is_empty")]
     broker_group: String,
     queue_offset: i64,
-    /// The topic it was sent to.
+    /// The topic to which the message was originally sent.
     origin_topic: String,
-    /// Times it was handed out before the group gave up on it, where that is known.
+    /// The number of delivery attempts before the message was dead-lettered, if known.
     #[serde(skip_serializing_if = "Option::is_none")]
     attempts: Option<i32>,
-    /// When the group gave up on it.
+    /// The time at which the message was dead-lettered.
     dead_since: Option<String>,
     age_ms: Option<u128>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -1,7 +1,7 @@
-//! `raftmq dlq redrive` and `raftmq dlq purge`: page after page of dead letters.
+//! `raftmq dlq redrive` and `raftmq dlq purge`: process a dead-letter queue page by page.
 //!
-//! What dies while it runs is left alone: dead letters that were sent back and die again would
-//! otherwise go round forever.
+//! Messages that are dead-lettered while the command runs are not processed. Otherwise a redriven
+//! message that fails again would loop forever.
 
 use std::time::Duration;
 use std::time::Instant;
@@ -26,42 +26,44 @@ use crate::output::OutputArgs;
 use crate::progress::Progress;
 use crate::quantity;
 
-/// Dead letters looked at in one call.
+/// The maximum number of dead letters scanned per request.
 const PAGE_MAX: u32 = 1000;
-/// Calls in a second under a rate limit: what goes at once is a small part of the rate.
+/// The number of requests per second under a rate limit, so that each burst is a small fraction of
+/// the rate.
 const PAGES_PER_S: u32 = 10;
 
 #[derive(Args)]
 pub struct SweepArgs {
-    /// The consumer group
+    /// Consumer group whose dead letters are processed
     group: String,
 
-    /// Only messages that were sent to this topic
+    /// Only dead letters that were originally sent to this topic
     #[arg(long)]
     topic: Option<String>,
 
-    /// Only messages with one of these tags, such as 'a || b'
+    /// Only dead letters with one of these tags, such as 'a || b'
     #[arg(long, value_name = "TAGS")]
     filter: Option<String>,
 
-    /// Only messages that match this SQL92 filter, such as 'region = "eu" AND size > 3'
+    /// Only dead letters that match this SQL92 filter, such as 'region = "eu" AND size > 3'
     #[arg(long, value_name = "EXPRESSION", conflicts_with = "filter")]
     sql: Option<String>,
 
-    /// Only the message at this offset, as `dlq peek` shows it; each broker group has its own offsets
+    /// Only the dead letter at this offset, as shown by `dlq peek`; requires --broker-group if the
+    /// cluster has several broker groups
     #[arg(long)]
     offset: Option<u64>,
 
-    /// Maximum rate, such as 100/s [default: no limit]
+    /// Maximum number of messages per second, such as 100/s [default: no limit]
     #[arg(long, value_parser = quantity::rate, value_name = "RATE")]
     rate: Option<u32>,
 
-    /// Apply the change; without this, the command is a dry run
+    /// Apply the change; without this flag, the command is a dry run
     #[arg(long)]
     execute: bool,
 }
 
-/// What is done with them.
+/// The action applied to the selected dead letters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb {
     Redrive,
@@ -99,7 +101,7 @@ pub async fn run(
     let mut outcomes = Vec::new();
     let admins = admin.by_broker_group().await;
     if args.offset.is_some() && admins.len() > 1 {
-        return Err(Failure::usage("--offset needs --broker-group: each has its own offsets"));
+        return Err(Failure::usage("--offset requires --broker-group, because offsets are per broker group"));
     }
     for admin in admins {
         let outcome = sweep(&admin, &args, &pace, output, &mut swept).await;
@@ -109,7 +111,7 @@ pub async fn run(
     output.print(&swept, text)
 }
 
-/// Those in one broker group.
+/// Processes the dead letters in one broker group.
 async fn sweep(
     admin: &Admin,
     args: &SweepArgs,
@@ -138,7 +140,8 @@ async fn sweep(
     Ok(())
 }
 
-/// Where the dead letters begin and end now; `None` when there never were any.
+/// Returns the current offset range of the dead-letter queue, or `None` if the group never had a
+/// dead letter.
 async fn range(admin: &Admin, args: &SweepArgs) -> Result<Option<(u64, u64)>, AdminError> {
     let request = DescribeTopicRequest { name: dead_letter_topic(&args.group), this_node: false };
     let described = admin.call(request, AdminClient::describe_topic).await;
@@ -169,10 +172,10 @@ fn request(args: &SweepArgs, from_offset: u64, count: u32) -> DeadLettersRequest
     }
 }
 
-/// How fast it may go.
+/// Enforces `--rate` by choosing the page size and the pause between pages.
 struct Pace {
     started: Instant,
-    /// Messages in a second.
+    /// The limit in messages per second.
     rate: Option<u32>,
 }
 
@@ -181,7 +184,7 @@ impl Pace {
         self.rate.map_or(PAGE_MAX, |rate| (rate / PAGES_PER_S).clamp(1, PAGE_MAX))
     }
 
-    /// Until `done_count` messages are no more than the rate allows.
+    /// Returns how long to pause so that `done_count` messages stay within the rate limit.
     fn pause(&self, done_count: u64) -> Duration {
         let Some(rate) = self.rate else { return Duration::ZERO };
         let due = Duration::from_secs_f64(done_count as f64 / f64::from(rate));
@@ -194,7 +197,7 @@ struct SweptView {
     group: String,
     executed: bool,
     done_count: u64,
-    /// By the filter, or since their topic is gone.
+    /// The dead letters skipped by the filter or because their topic is unavailable.
     skipped_count: u64,
     /// Broker groups that do not know the consumer group.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -208,7 +211,8 @@ impl SweptView {
         Self { group, executed, done_count: 0, skipped_count: 0, unknown_in: Vec::new(), verb }
     }
 
-    /// Records the outcome in each broker group. Fails if one of them failed, or if none knows the consumer group.
+    /// Records the outcome of each broker group. Fails if any broker group failed, or if none knows
+    /// the consumer group.
     fn finish(&mut self, outcomes: Answers<()>) -> Result<(), Failure> {
         for (broker_group, outcome) in &outcomes {
             if outcome.as_ref().is_err_and(AdminError::is_not_found) {
@@ -219,7 +223,7 @@ impl SweptView {
         let failure = Failure::from(error);
         Err(match (self.executed, self.done_count) {
             (true, done @ 1..) => failure.hint(format!(
-                "{done} dead letters were {}; run the same command again to go on",
+                "{done} dead letters were {}; run the same command again to continue",
                 self.verb.done()
             )),
             _ => failure,
@@ -233,10 +237,11 @@ fn text(swept: &SweptView) -> String {
         (0, _) => String::new(),
         (count, Verb::Redrive) => {
             format!(
-                ", {count} passed over (the filter, or their topic is gone, compacted or in another broker group)"
+                ", {count} skipped (filtered out, or their topic is deleted, compacted or in \
+                 another broker group)"
             )
         }
-        (count, Verb::Purge) => format!(", {count} passed over"),
+        (count, Verb::Purge) => format!(", {count} skipped"),
     };
     let unknown =
         unknown_in.iter().map(|name| format!("\nbroker group {name} has no such consumer group"));
@@ -246,7 +251,7 @@ fn text(swept: &SweptView) -> String {
         true => format!("{done_count} dead letters of group {group} were {done}{skipped}{unknown}"),
         false => format!(
             "{done_count} dead letters of group {group} would be {done}{skipped}{unknown}\n\
-             nothing was changed; run the same command with --execute to do it"
+             nothing was changed; run the same command with --execute to apply the change"
         ),
     }
 }
@@ -273,12 +278,12 @@ mod tests {
         let mut swept = SweptView::new(Verb::Redrive, "g".to_owned(), false);
         (swept.done_count, swept.skipped_count) = (3, 2);
         let dry = text(&swept);
-        for part in ["3 dead letters of group g would be sent back", "2 passed over", "--execute"] {
+        for part in ["3 dead letters of group g would be sent back", "2 skipped", "--execute"] {
             assert!(dry.contains(part), "{part} is not in {dry}");
         }
         swept.executed = true;
         swept.verb = Verb::Purge;
-        assert_eq!(text(&swept), "3 dead letters of group g were removed, 2 passed over");
+        assert_eq!(text(&swept), "3 dead letters of group g were removed, 2 skipped");
     }
 
     #[test]

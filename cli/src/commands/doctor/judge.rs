@@ -1,4 +1,5 @@
-//! What is wrong with a cluster, by what was gathered about it.
+//! The checks of `raftmq doctor`: pure functions that derive findings from observations of a
+//! cluster.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -19,59 +20,63 @@ use crate::commands::host;
 use crate::exit;
 use crate::output;
 
-/// Clocks that are synchronized with NTP differ by much less.
+/// The largest acceptable clock skew. Clocks synchronized with NTP differ by far less.
 const CLOCK_TOLERANCE_MS: u64 = 2_000;
-/// How long before its end a certificate should be renewed: as the alert `RaftmqCertificateExpires` says.
+/// Certificates that expire within this time are reported. Matches the `RaftmqCertificateExpires`
+/// alert.
 const RENEWAL_MS: u64 = 14 * 86_400_000;
 
-/// A cluster as one machine sees it.
+/// The state of a cluster as observed from this machine.
 #[derive(Debug, Default)]
 pub struct Figures {
     pub endpoints: Vec<Endpoint>,
-    /// Broker groups from which a name server no longer hears.
+    /// Broker groups that have stopped sending heartbeats to at least one name server.
     pub silent_broker_groups: BTreeSet<String>,
     pub advertised: Vec<Advertised>,
-    /// As the nodes of each broker group see it; none: no admin port answers.
+    /// The status of each broker group as its nodes report it. Empty if no admin port is reachable.
     pub broker_groups: Vec<ClusterStatusResponse>,
-    /// Which nodes would not start again, and why.
+    /// Descriptions of the nodes that would fail to restart.
     pub restart_problems: Vec<String>,
-    /// What servers show to clients, where no admin port has told of them.
+    /// Data read from the client ports of servers for which no admin port reported a status.
     pub shown: Vec<Shown>,
-    /// When the clocks were asked and had answered, by the clock of this machine, in milliseconds since 1970.
+    /// The local time just before the servers' clocks were queried, as Unix time in milliseconds.
     pub asked_ms: u64,
+    /// The local time just after the servers' clocks were queried, as Unix time in milliseconds.
     pub answered_ms: u64,
 }
 
-/// Where clients begin.
+/// A bootstrap address from `--endpoint`, with the result of probing it.
 #[derive(Debug)]
 pub struct Endpoint {
     pub address: String,
-    /// The groups that a name server knows, `None` from a broker; or why there is no answer.
+    /// The routes that a name server knows, `None` if the server is a broker, or the error if it is
+    /// unreachable.
     pub answer: Result<Option<Vec<GroupRoute>>, String>,
 }
 
-/// An address to which clients are sent.
+/// An address that a broker advertises to clients.
 #[derive(Debug)]
 pub struct Advertised {
     pub broker: String,
     pub address: String,
-    /// Whether it is for clients of RocketMQ 4.
+    /// Whether the address serves remoting (RocketMQ 4) clients.
     pub is_classic: bool,
-    /// Why nobody answers there; `None`: somebody does.
+    /// The probe error, or `None` if the address is reachable.
     pub silent: Option<String>,
 }
 
-/// What anybody learns at a port for clients.
+/// Information that a client port reveals without authentication.
 #[derive(Debug)]
 pub struct Shown {
     pub address: String,
-    /// `None`: it does not speak TLS.
+    /// The certificate's expiry as Unix time in milliseconds, or `None` if the port does not use
+    /// TLS.
     pub certificate_ends_ms: Option<u64>,
-    /// Up to half a second off.
+    /// The server's clock as Unix time in milliseconds, accurate to half a second.
     pub clock_ms: Option<u64>,
 }
 
-/// Something that is wrong, and how to fix it.
+/// A problem (`wrong`) and its remedy (`fix`).
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
     pub wrong: String,
@@ -82,7 +87,8 @@ fn finding(wrong: impl Into<String>, fix: impl Into<String>) -> Finding {
     Finding { wrong: wrong.into(), fix: fix.into() }
 }
 
-/// The same for an address that does not answer: `fix` helps unless the cause is a certificate.
+/// Builds a finding for an unreachable address. For a certificate error, a certificate hint
+/// replaces `fix`.
 fn unanswered(wrong: &str, cause: &str, fix: &str) -> Finding {
     finding(format!("{wrong}: {cause}"), exit::unless_certificate(cause, fix))
 }
@@ -98,7 +104,7 @@ pub fn judge(figures: &Figures) -> Vec<Finding> {
     findings.extend(shown_certificates(figures));
     findings.extend(versions_of_groups(&figures.broker_groups));
     let restarts = figures.restart_problems.iter();
-    findings.extend(restarts.map(|wrong| finding(wrong, "correct that before the node restarts")));
+    findings.extend(restarts.map(|wrong| finding(wrong, "fix this before the node restarts")));
     findings.extend(clocks(figures));
     findings.extend(endpoints(figures));
     findings.extend(ordered_topics(figures));
@@ -110,7 +116,7 @@ pub fn judge(figures: &Figures) -> Vec<Finding> {
 fn members(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
     let mut findings = Vec::new();
     if cluster::leader(broker_group).is_none() {
-        let fix = "start the nodes that do not answer, or repair the network between them";
+        let fix = "start the unreachable nodes, or repair the network between the nodes";
         findings.push(finding(cluster::without_leader(broker_group), fix));
     }
     for member in &broker_group.members {
@@ -119,51 +125,51 @@ fn members(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
         if !member.unreachable.is_empty() {
             let (peer, cause) = (&member.peer_address, &member.unreachable);
             let fix = format!(
-                "start it; if its machine is lost, start a new node and type \
+                "start the node; if its machine is lost, start a new node and run \
                  `raftmq cluster replace-node {node_id} HOST:PORT --broker-group {}`",
                 names::quoted(&broker_group.group)
             );
-            let wrong = format!("{name} does not answer the others at {peer}");
+            let wrong = format!("{name} is unreachable from its peers at {peer}");
             findings.push(unanswered(&wrong, cause, &fix));
         } else if !trouble.is_empty() {
-            let fix = "its log says more; `raftmq cluster status` shows when it is over";
+            let fix = "see the node's log for details; `raftmq cluster status` shows when it recovers";
             findings.push(finding(format!("{name} reports: {trouble}"), fix));
         } else if let Some(why) = not_ready(member)
             && cluster::leader(broker_group).is_some()
         {
-            let fix = "if this lasts, its disk or CPU is too slow (`raftmq why slow`), or a firewall keeps the leader \
-                       from its peer port";
-            findings.push(finding(format!("{name} does not keep up: {why}"), fix));
+            let fix = "if this persists, the node's disk or CPU is too slow (`raftmq why slow`), \
+                       or a firewall blocks the leader from its peer port";
+            findings.push(finding(format!("{name} is falling behind: {why}"), fix));
         }
     }
     findings
 }
 
-/// What keeps a voter from taking over.
+/// Returns the reason why a voter is not ready to become the leader, if there is one.
 fn not_ready(member: &MemberStatus) -> Option<&str> {
     let status = member.status.as_ref().filter(|status| status.membership == "voter")?;
     Some(&*status.not_ready).filter(|why| !why.is_empty())
 }
 
-/// Versions and settings that nodes should have alike.
+/// Reports versions, feature levels and settings that differ between the nodes of a broker group.
 fn differences(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
     let mut findings = Vec::new();
     let versions = cluster::statuses(broker_group).map(|status| (status.node_id, &*status.version));
     if let Some(versions) = by_value(versions) {
         let wrong = format!("nodes of {} have different versions: {versions}", broker_group.group);
-        let fix = "finish the upgrade, one node after the other, or take it back";
+        let fix = "finish the rolling upgrade, or roll it back";
         findings.push(finding(wrong, fix));
     }
     let levels: Vec<(u64, String)> = cluster::statuses(broker_group)
         .map(|status| (status.node_id, status.feature_level.to_string()))
         .collect();
     let levels = by_value(levels.iter().map(|(node_id, level)| (*node_id, level.as_str())));
-    // Different versions explain it.
+    // A version mismatch already explains different feature levels.
     if let Some(levels) = levels.filter(|_| findings.is_empty()) {
         findings.push(finding(
-            format!("feature_level is not the same at all nodes of {}: {levels}", broker_group.group),
-            "once you need no way back to the older version, remove feature_level from the configuration and \
-             restart that node (docs/upgrades.md)",
+            format!("feature_level differs between the nodes of {}: {levels}", broker_group.group),
+            "once you no longer need to roll back, remove feature_level from the node's \
+             configuration and restart it (docs/upgrades.md)",
         ));
     }
     let keys: BTreeSet<&String> =
@@ -174,21 +180,22 @@ fn differences(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
             .filter_map(|status| Some((status.node_id, status.settings.get(key)?.as_str())));
         if let Some(values) = by_value(values) {
             findings.push(finding(
-                format!("{key} is not the same at all nodes of {}: {values}", broker_group.group),
-                format!("set {key} alike, and restart these nodes one after the other"),
+                format!("{key} differs between the nodes of {}: {values}", broker_group.group),
+                format!("set {key} to the same value on all nodes, and restart them one at a time"),
             ));
         }
     }
     findings
 }
 
-/// Broker groups that an upgrade has left out. Their settings may differ on purpose, as their disks do.
+/// Reports broker groups that an upgrade skipped. Settings are not compared across broker groups,
+/// because they may differ on purpose, as their disks do.
 fn versions_of_groups(broker_groups: &[ClusterStatusResponse]) -> Option<Finding> {
     let mut names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for broker_group in broker_groups {
         let versions: BTreeSet<&str> =
             cluster::statuses(broker_group).map(|status| status.version.as_str()).collect();
-        // Several in one group are another finding.
+        // Mixed versions within one broker group are reported by `differences`.
         if let (1, Some(&version)) = (versions.len(), versions.first()) {
             names.entry(version).or_default().push(broker_group.group.as_str());
         }
@@ -198,12 +205,13 @@ fn versions_of_groups(broker_groups: &[ClusterStatusResponse]) -> Option<Finding
     (texts.len() > 1).then(|| {
         finding(
             format!("broker groups have different versions: {}", texts.join("; ")),
-            "finish the upgrade in every broker group, or take it back",
+            "finish the upgrade in every broker group, or roll it back",
         )
     })
 }
 
-/// `a at node 1, 2; b at node 3`. `None`: all have the same.
+/// Groups nodes by value, as in `a at node 1, 2; b at node 3`. Returns `None` if all values are
+/// equal.
 fn by_value<'a>(values: impl Iterator<Item = (u64, &'a str)>) -> Option<String> {
     let mut nodes: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for (node_id, value) in values {
@@ -216,7 +224,8 @@ fn by_value<'a>(values: impl Iterator<Item = (u64, &'a str)>) -> Option<String> 
     (nodes.len() > 1).then(|| texts.collect::<Vec<_>>().join("; "))
 }
 
-/// Whose clock showed what. Ports for clients tell it less exactly than admin ports, so they count only without these.
+/// Returns each server's name and clock reading. Readings from client ports are less precise, so
+/// they are used only if no admin port is reachable.
 fn readings(figures: &Figures) -> Vec<(String, u64)> {
     if figures.broker_groups.is_empty() {
         let of_server = |it: &Shown| Some((format!("the server at {}", it.address), it.clock_ms?));
@@ -232,7 +241,7 @@ fn readings(figures: &Figures) -> Vec<(String, u64)> {
     readings
 }
 
-/// Each node read its clock between the question and the answer.
+/// Reports clock skew. Each server read its clock between `asked_ms` and `answered_ms`.
 fn clocks(figures: &Figures) -> Vec<Finding> {
     let (asked_ms, answered_ms) = (figures.asked_ms, figures.answered_ms);
     let clocks = readings(figures);
@@ -247,10 +256,11 @@ fn clocks(figures: &Figures) -> Vec<Finding> {
         let own = |ms| {
             finding(
                 format!(
-                    "the clock of this machine is {} off: all nodes agree",
+                    "the clock of this machine is {} off; all nodes agree with each other",
                     output::duration_ms(ms)
                 ),
-                "synchronize it with NTP (`timedatectl`): delayed messages are due by the clock of brokers",
+                "synchronize it with NTP (`timedatectl`); delayed messages are delivered by the \
+                 brokers' clocks",
             )
         };
         return off_ms.filter(|ms| wrong(*ms)).map(own).into_iter().collect();
@@ -262,8 +272,9 @@ fn clocks(figures: &Figures) -> Vec<Finding> {
             _ => return None,
         };
         Some(finding(
-            format!("the clock of {name} is {off} that of this machine"),
-            "synchronize the wrong one with NTP (`timedatectl`), and restart the node if it was off by minutes",
+            format!("the clock of {name} is {off} this machine's clock"),
+            "synchronize the incorrect clock with NTP (`timedatectl`), and restart the node if it \
+             was off by minutes",
         ))
     };
     clocks.iter().filter_map(of_node).collect()
@@ -272,17 +283,17 @@ fn clocks(figures: &Figures) -> Vec<Finding> {
 fn disks(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
     let of_member = |member: &MemberStatus| {
         let (status, reserve) = (member.status.as_ref()?, member.disk_reserve_bytes);
-        // Messages that were refused are taken again when there is a quarter more.
+        // The broker accepts sends again only once free space exceeds the reserve by 25%.
         (status.disk_free_bytes < reserve + reserve / 4).then(|| {
             finding(
                 format!(
-                    "the disk of {} ({}) is nearly full: {} are free, and messages are refused below {}",
+                    "the disk of {} ({}) is nearly full: {} free, and sends are rejected below {}",
                     member.broker_name,
                     status.data_dir,
                     output::bytes(status.disk_free_bytes),
                     output::bytes(reserve)
                 ),
-                "let consumers catch up, delete topics and groups that nobody needs, or enlarge it",
+                "let consumers catch up, delete unused topics and groups, or enlarge the disk",
             )
         })
     };
@@ -292,17 +303,18 @@ fn disks(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
 fn certificates(broker_group: &ClusterStatusResponse, now_ms: u64) -> Vec<Finding> {
     let of_node = |status: &NodeStatusResponse| {
         let ends_ms = status.certificate_ends_ms;
-        // 0: it has none in files.
+        // 0 means that the node has no certificate file.
         (ends_ms > 0 && ends_ms < now_ms + RENEWAL_MS).then(|| {
             finding(
                 format!(
-                    "the certificate in {} of node {} of {} ends at {}",
+                    "the certificate in {} of node {} of {} expires at {}",
                     status.certificate,
                     status.node_id,
                     broker_group.group,
                     output::time_ms(ends_ms)
                 ),
-                "put a new one with its key in its place: the node uses it within a minute (docs/security.md)",
+                "replace the certificate and its key; the node reloads them within a minute \
+                 (docs/security.md)",
             )
         })
     };
@@ -312,7 +324,7 @@ fn certificates(broker_group: &ClusterStatusResponse, now_ms: u64) -> Vec<Findin
 fn shown_certificates(figures: &Figures) -> Vec<Finding> {
     let of_server = |shown: &Shown| {
         let ends_ms = shown.certificate_ends_ms?;
-        let ends = if ends_ms < figures.answered_ms { "ended" } else { "ends" };
+        let ends = if ends_ms < figures.answered_ms { "expired" } else { "expires" };
         (ends_ms < figures.answered_ms + RENEWAL_MS).then(|| {
             finding(
                 format!(
@@ -320,7 +332,8 @@ fn shown_certificates(figures: &Figures) -> Vec<Finding> {
                     shown.address,
                     output::time_ms(ends_ms)
                 ),
-                "put a new one with its key in its place: the server uses it within a minute (docs/security.md)",
+                "replace the certificate and its key; the server reloads them within a minute \
+                 (docs/security.md)",
             )
         })
     };
@@ -328,7 +341,7 @@ fn shown_certificates(figures: &Figures) -> Vec<Finding> {
 }
 
 fn endpoints(figures: &Figures) -> Vec<Finding> {
-    // A group without a leader is in no route.
+    // A leaderless broker group is expected to be absent from routes.
     let led = figures.broker_groups.iter().filter(|it| cluster::leader(it).is_some());
     let mut known: BTreeSet<&str> = led.map(|it| &*it.group).collect();
     let answers = figures.endpoints.iter().filter_map(|endpoint| endpoint.answer.as_ref().ok());
@@ -338,17 +351,22 @@ fn endpoints(figures: &Figures) -> Vec<Finding> {
         let is_asked = figures.broker_groups.iter().any(|asked| asked.group == *broker_group);
         if !is_asked && !known.contains(&**broker_group) {
             findings.push(finding(
-                format!("broker group {broker_group} has no leader: name servers no longer hear from it"),
-                "start its nodes; `raftmq cluster status --admin` with the admin port of one says more",
+                format!(
+                    "broker group {broker_group} has no leader: name servers no longer receive its \
+                     heartbeats"
+                ),
+                "start its nodes; for details, run `raftmq cluster status --admin` with the admin \
+                 port of one of them",
             ));
         }
     }
     for Endpoint { address, answer } in &figures.endpoints {
         match answer {
             Err(cause) => findings.push(unanswered(
-                &format!("no name server or broker answers at {address}"),
+                &format!("no name server or broker is reachable at {address}"),
                 cause,
-                "start it, or give clients another endpoint; if it demands TLS, set RAFTMQ_TLS_CA",
+                "start it, or give clients a different endpoint; if it requires TLS, set \
+                 RAFTMQ_TLS_CA",
             )),
             Ok(None) => {}
             Ok(Some(routes)) => {
@@ -362,7 +380,7 @@ fn endpoints(figures: &Figures) -> Vec<Finding> {
                         format!("name server {address} does not know {}", missing.join(", "))
                     }
                 };
-                let fix = "name it in `name_servers` of every broker, and let them reach it";
+                let fix = "add it to `name_servers` on every broker, and make sure they can reach it";
                 findings.push(finding(wrong, fix));
             }
         }
@@ -370,12 +388,12 @@ fn endpoints(figures: &Figures) -> Vec<Finding> {
     findings
 }
 
-/// Ordered topics that exist in several broker groups: somebody has created them again while one of the groups was down, and
-/// name servers had restarted.
+/// Reports ordered topics that exist in several broker groups. This happens if a topic is created
+/// again while its broker group is down and the name servers have restarted.
 fn ordered_topics(figures: &Figures) -> Vec<Finding> {
     let answers = figures.endpoints.iter().filter_map(|endpoint| endpoint.answer.as_ref().ok());
     let mut broker_groups: BTreeMap<(&str, &str), BTreeSet<&str>> = BTreeMap::new();
-    // Topics move away from a group that is being drained.
+    // Topics move off a draining broker group, so a temporary duplicate is expected.
     for route in answers.flatten().flatten().filter(|route| !route.is_draining) {
         let ordered = |topic: &&RouteTopic| {
             is_ordered(&topic.message_types, topic.compacted)
@@ -389,9 +407,10 @@ fn ordered_topics(figures: &Figures) -> Vec<Finding> {
     let twice = broker_groups.into_iter().map(|((_, topic), broker_groups)| {
         let broker_groups = Vec::from_iter(broker_groups).join(" and ");
         finding(
-            format!("topic {topic} is in {broker_groups}, so its messages are in no order"),
+            format!("topic {topic} exists in {broker_groups}, so its messages are not ordered"),
             format!(
-                "let consumers catch up, and delete it in all but one: `raftmq topic delete {} --broker-group NAME`",
+                "let consumers catch up, then delete the topic from all but one broker group: \
+                 `raftmq topic delete {} --broker-group NAME`",
                 names::quoted(topic)
             ),
         )
@@ -399,7 +418,8 @@ fn ordered_topics(figures: &Figures) -> Vec<Finding> {
     twice.collect()
 }
 
-/// Clusters at one name server with topics of the same name, which clients cannot tell apart.
+/// Reports clusters that share a name server and a topic name. Clients cannot distinguish such
+/// topics.
 fn mixed_clusters(figures: &Figures) -> Vec<Finding> {
     let mut findings = Vec::new();
     for Endpoint { address, answer } in &figures.endpoints {
@@ -411,15 +431,15 @@ fn mixed_clusters(figures: &Figures) -> Vec<Finding> {
             }
         }
         clusters.retain(|_, clusters| clusters.len() > 1);
-        // Only the first: there may be very many.
+        // Report only the first topic, because there may be many.
         if let Some((topic, clusters)) = clusters.first_key_value() {
             let clusters = Vec::from_iter(clusters.iter().copied()).join(" and ");
             findings.push(finding(
                 format!(
-                    "name server {address} serves the clusters {clusters}, and each has a topic {topic}: \
-                     clients send to all of them"
+                    "name server {address} serves the clusters {clusters}, and each has a topic \
+                     {topic}: clients send to all of them"
                 ),
-                "give each cluster name servers of its own, or its topics names of their own",
+                "use separate name servers or distinct topic names for each cluster",
             ));
         }
     }
@@ -437,8 +457,8 @@ fn addresses(figures: &Figures) -> Vec<Finding> {
         if to_themselves.contains(&**broker) {
             if !is_classic {
                 findings.push(finding(
-                    format!("{broker} sends clients to {address}, which is their own machine"),
-                    "set client_advertise of that node to an address that clients reach",
+                    format!("{broker} advertises the loopback address {address} to clients"),
+                    "set client_advertise on that node to an address that clients can reach",
                 ));
             }
             continue;
@@ -447,14 +467,14 @@ fn addresses(figures: &Figures) -> Vec<Finding> {
             && !absent.contains(&**broker)
         {
             let (clients, key) = match is_classic {
-                true => ("clients of RocketMQ 4", "client_advertise and remoting_advertise_port"),
+                true => ("RocketMQ 4 clients", "client_advertise and remoting_advertise_port"),
                 false => ("clients", "client_advertise"),
             };
             let fix = format!(
-                "start that node; if it runs, set its {key} to an address that clients reach, or open \
-                 the port"
+                "start that node; if it is running, set its {key} to an address that clients can \
+                 reach, or open the port"
             );
-            let wrong = format!("{broker} sends {clients} to {address}, where nobody answers");
+            let wrong = format!("{broker} directs {clients} to {address}, which is unreachable");
             findings.push(unanswered(&wrong, cause, &fix));
         }
     }
@@ -463,14 +483,15 @@ fn addresses(figures: &Figures) -> Vec<Finding> {
     });
     for (address, brokers) in brokers {
         findings.push(finding(
-            format!("{} send clients to the same address, {address}", brokers.join(" and ")),
-            "set client_advertise of each to an address of its own",
+            format!("{} advertise the same address to clients, {address}", brokers.join(" and ")),
+            "set client_advertise to a distinct address on each node",
         ));
     }
     findings
 }
 
-/// Whether all nodes of one broker group send clients there, and none of them has this address itself.
+/// Returns whether `address` appears to be a load balancer: exactly the nodes of one broker group
+/// advertise it, and its host is not one of those nodes.
 fn is_load_balancer(figures: &Figures, address: &str, brokers: &[&str]) -> bool {
     let broker_group = brokers.first().map(|broker| broker_group_of(broker));
     let is_in_broker_group = |broker: &str| Some(broker_group_of(broker)) == broker_group;
@@ -482,14 +503,15 @@ fn is_load_balancer(figures: &Figures, address: &str, brokers: &[&str]) -> bool 
         })
 }
 
-/// Brokers that do not run, which is another finding.
+/// Returns the brokers that their peers cannot reach. A separate finding reports them.
 fn absent(figures: &Figures) -> BTreeSet<&str> {
     let members = figures.broker_groups.iter().flat_map(|it| &it.members);
     let members = members.filter(|member| !member.unreachable.is_empty());
     members.map(|member| &*member.broker_name).collect()
 }
 
-/// Brokers that others find at an address of the network, and that tell clients one of loopback.
+/// Returns the brokers that advertise a loopback address to clients although their peer address is
+/// not a loopback address.
 fn to_themselves(figures: &Figures) -> BTreeSet<&str> {
     let members = figures.broker_groups.iter().flat_map(|it| &it.members);
     let wrong = members.filter(|member| {
@@ -508,7 +530,7 @@ mod tests {
 
     const NOW_MS: u64 = 1_770_000_000_000;
 
-    /// Recorded from three nodes that are well.
+    /// Returns observations recorded from three healthy nodes.
     fn well() -> Figures {
         let member = |node_id: u64| MemberStatus {
             node_id,
@@ -559,7 +581,7 @@ mod tests {
         figures.broker_groups[0].members[node_id - 1].status.as_mut().unwrap()
     }
 
-    /// What is found when one thing is changed.
+    /// Returns the problems found after applying `change` to the healthy observations.
     fn after(change: impl Fn(&mut Figures)) -> Vec<String> {
         let mut figures = well();
         change(&mut figures);
@@ -578,11 +600,11 @@ mod tests {
             (member.status, member.unreachable) = (None, "connection refused".to_owned());
             figures.advertised[2].silent = Some("connection refused".to_owned());
         });
-        let told = "broker-a-3 does not answer the others at 10.0.0.3:8082: connection refused";
+        let told = "broker-a-3 is unreachable from its peers at 10.0.0.3:8082: connection refused";
         assert_eq!(wrong, [told]);
         let mut figures = well();
         figures.broker_groups[0].members[2].unreachable = "connection refused".to_owned();
-        // Another group may have a node 3, too.
+        // The command must name the broker group, because another group may also have a node 3.
         let fix = &judge(&figures)[0].fix;
         assert!(fix.contains("replace-node 3 HOST:PORT --broker-group broker-a`"), "{fix}");
     }
@@ -596,9 +618,9 @@ mod tests {
                 status.not_ready = "this node has yet to apply 90000 log entries".to_owned();
             })
         };
-        let told = "broker-a-3 does not keep up: this node has yet to apply 90000 log entries";
+        let told = "broker-a-3 is falling behind: this node has yet to apply 90000 log entries";
         assert_eq!(lags("voter"), [told]);
-        assert!(lags("learner").is_empty(), "it is being added");
+        assert!(lags("learner").is_empty(), "a learner is expected to lag");
     }
 
     #[test]
@@ -619,17 +641,17 @@ mod tests {
                 (member.status, member.unreachable) = (None, "timed out".to_owned());
             }
         });
-        assert!(wrong[0].contains("has no leader: nodes 2, 3 do not answer"), "{wrong:?}");
+        assert!(wrong[0].contains("has no leader: nodes 2, 3 are unreachable"), "{wrong:?}");
         assert_eq!(wrong.len(), 3, "{wrong:?}");
     }
 
     #[test]
     fn a_group_of_which_no_node_answers_is_found() {
         let wrong = after(|figures| {
-            // The first one is unknown to one name server only.
+            // broker-a is not reported, because only one name server has lost contact with it.
             figures.silent_broker_groups = ["broker-a", "broker-b"].map(str::to_owned).into();
         });
-        let told = "broker group broker-b has no leader: name servers no longer hear from it";
+        let told = "broker group broker-b has no leader: name servers no longer receive its heartbeats";
         assert_eq!(wrong, [told]);
     }
 
@@ -655,9 +677,9 @@ mod tests {
                 figures.endpoints[0].answer = Ok(Some(routes));
             })
         };
-        let told = "topic orders is in broker-a and broker-b, so its messages are in no order";
+        let told = "topic orders exists in broker-a and broker-b, so its messages are not ordered";
         assert_eq!(wrong(false), [told]);
-        assert!(wrong(true).is_empty(), "it moves");
+        assert!(wrong(true).is_empty(), "a topic that is moving may exist twice");
     }
 
     #[test]
@@ -687,7 +709,7 @@ mod tests {
         let wrong = after(|figures| figures.advertised[0].silent = Some("timed out".to_owned()));
         assert_eq!(
             wrong,
-            ["broker-a-1 sends clients to 10.0.0.1:8081, where nobody answers: timed out"]
+            ["broker-a-1 directs clients to 10.0.0.1:8081, which is unreachable: timed out"]
         );
         let wrong = after(|figures| {
             figures.advertised[0].address = "127.0.0.1:8081".to_owned();
@@ -695,12 +717,12 @@ mod tests {
         });
         assert_eq!(
             wrong,
-            ["broker-a-1 sends clients to 127.0.0.1:8081, which is their own machine"]
+            ["broker-a-1 advertises the loopback address 127.0.0.1:8081 to clients"]
         );
         let wrong = after(|figures| figures.advertised[0].address = "10.0.0.3:8081".to_owned());
         assert_eq!(
             wrong,
-            ["broker-a-1 and broker-a-3 send clients to the same address, 10.0.0.3:8081"]
+            ["broker-a-1 and broker-a-3 advertise the same address to clients, 10.0.0.3:8081"]
         );
     }
 
@@ -714,7 +736,7 @@ mod tests {
             })
         };
         assert!(all_at("mq.example.com:8081").is_empty());
-        // That of node 1, whose configuration was copied.
+        // All nodes advertise the address of node 1, as if its configuration had been copied.
         assert_eq!(all_at("10.0.0.1:8081").len(), 1);
     }
 
@@ -731,7 +753,7 @@ mod tests {
         });
         assert_eq!(
             wrong,
-            ["retention_ms is not the same at all nodes of broker-a: 0 at node 1; 1000 at node 3"]
+            ["retention_ms differs between the nodes of broker-a: 0 at node 1; 1000 at node 3"]
         );
     }
 
@@ -739,7 +761,7 @@ mod tests {
     fn a_node_that_holds_the_feature_level_back_is_found() {
         let wrong = after(|figures| status(figures, 3).feature_level = 1);
         let told =
-            "feature_level is not the same at all nodes of broker-a: 0 at node 1, 2; 1 at node 3";
+            "feature_level differs between the nodes of broker-a: 0 at node 1, 2; 1 at node 3";
         assert_eq!(wrong, [told]);
     }
 
@@ -755,7 +777,7 @@ mod tests {
             figures.shown = vec![shown("ns:8081", 13, 0), shown("b:8081", 15, 60_050)];
         });
         assert_eq!(wrong.len(), 2, "{wrong:?}");
-        assert!(wrong[0].contains("server at ns:8081 ends at 2026-02-15"), "{wrong:?}");
+        assert!(wrong[0].contains("server at ns:8081 expires at 2026-02-15"), "{wrong:?}");
         assert!(wrong[1].contains("server at b:8081 is 60.0 s ahead"), "{wrong:?}");
     }
 
@@ -782,7 +804,7 @@ mod tests {
             }
         });
         assert_eq!(wrong.len(), 1, "{wrong:?}");
-        assert!(wrong[0].contains("tls.crt of node 1 of broker-a ends at 2026-02-15"), "{wrong:?}");
+        assert!(wrong[0].contains("tls.crt of node 1 of broker-a expires at 2026-02-15"), "{wrong:?}");
     }
 
     #[test]
@@ -790,7 +812,7 @@ mod tests {
         let wrong = after(|figures| status(figures, 1).clock_ms += 60_000);
         assert_eq!(
             wrong,
-            ["the clock of node 1 of broker-a is 60.0 s ahead of that of this machine"]
+            ["the clock of node 1 of broker-a is 60.0 s ahead of this machine's clock"]
         );
         let wrong = after(|figures| {
             figures.asked_ms += 60_000;
@@ -798,7 +820,7 @@ mod tests {
         });
         assert_eq!(wrong.len(), 1, "{wrong:?}");
         assert!(wrong[0].starts_with("the clock of this machine is 60.0 s off"), "{wrong:?}");
-        // The same of two groups of one node.
+        // Local clock skew is also detected with two single-node broker groups.
         let wrong = after(|figures| {
             figures.asked_ms += 60_000;
             figures.answered_ms += 60_000;
@@ -812,7 +834,7 @@ mod tests {
     #[test]
     fn disks_and_name_servers_are_looked_at() {
         let wrong = after(|figures| status(figures, 2).disk_free_bytes = 1 << 30);
-        assert!(wrong[0].contains("broker-a-2 () is nearly full: 1.0 GiB are free"), "{wrong:?}");
+        assert!(wrong[0].contains("broker-a-2 () is nearly full: 1.0 GiB free"), "{wrong:?}");
         let wrong = after(|figures| {
             figures
                 .endpoints
@@ -825,7 +847,7 @@ mod tests {
             wrong,
             [
                 "name server n2:1 knows no broker group",
-                "no name server or broker answers at n3:1: no"
+                "no name server or broker is reachable at n3:1: no"
             ]
         );
     }

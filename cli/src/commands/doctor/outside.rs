@@ -1,4 +1,4 @@
-//! What the ports for clients tell, for machines that reach no admin port.
+//! Checks that use only client ports, for machines that cannot reach an admin port.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,7 +15,8 @@ use super::judge::Shown;
 use crate::quantity;
 use crate::quantity::now_ms;
 
-/// Adds the addresses to which the broker at `endpoint` sends clients, and returns what it did not tell.
+/// Adds the addresses that the broker at `endpoint` advertises to `targets`, and returns the checks
+/// that had to be skipped.
 pub async fn add_routes(
     endpoint: &str,
     topic: Option<&str>,
@@ -23,19 +24,19 @@ pub async fn add_routes(
 ) -> Vec<Unchecked> {
     let route = match topic {
         Some(topic) => probe::route(endpoint, topic).await.map_err(|error| error.to_string()),
-        None => Err("a broker tells them only in the route of a topic".to_owned()),
+        None => Err("a broker reveals them only in the route of a topic".to_owned()),
     };
     let route = route.map(|route| {
         Vec::from_iter(route.brokers.into_iter().map(|broker| (broker.name, broker.address)))
     });
     let classic = match timeout(ANSWER_LIMIT, Box::pin(classic_addresses(endpoint))).await {
         Ok(answer) => answer.map_err(|error| error.to_string()),
-        Err(_) => Err(format!("no answer within {ANSWER_LIMIT:?}")),
+        Err(_) => Err(format!("no response within {ANSWER_LIMIT:?}")),
     };
     let mut unchecked = Vec::new();
     for (told, is_classic) in [(route, false), (classic, true)] {
         let (version, other_way) = match is_classic {
-            true => (4, "sign in as a user who may list the cluster"),
+            true => (4, "authenticate as a user with permission to list the cluster"),
             false => (5, "add --topic with a topic that clients use"),
         };
         match told {
@@ -46,16 +47,18 @@ pub async fn add_routes(
             }
             Err(cause) => unchecked.push(Unchecked {
                 what: format!(
-                    "the addresses to which {endpoint} sends clients of RocketMQ {version}: {cause}"
+                    "the addresses that {endpoint} advertises to RocketMQ {version} clients: \
+                     {cause}"
                 ),
-                how: format!("give a name server as --endpoint, or {other_way}"),
+                how: format!("pass a name server as --endpoint, or {other_way}"),
             }),
         }
     }
     unchecked
 }
 
-/// Each with its broker group: classic routes do not say which node has an address.
+/// Returns (broker group, address) pairs. Remoting routes do not identify the node behind an
+/// address.
 async fn classic_addresses(endpoint: &str) -> Result<Vec<(String, String)>, remoting::CallError> {
     let masters = remoting::Cluster::new(endpoint.to_owned()).masters().await?;
     let of_group = |(name, address): (String, String)| {
@@ -64,7 +67,8 @@ async fn classic_addresses(endpoint: &str) -> Result<Vec<(String, String)>, remo
     Ok(masters.into_iter().map(of_group).collect())
 }
 
-/// The certificate and the clock at each address; and when the clocks were asked and had answered.
+/// Reads the certificate expiry and the clock of each server. Also returns the local times just
+/// before and after the clock queries, as Unix time in milliseconds.
 pub async fn look(addresses: &BTreeSet<&str>) -> (Vec<Shown>, u64, u64) {
     let asked_ms = now_ms();
     let dates = join_all(addresses.iter().map(|address| probe::date(address))).await;
@@ -81,7 +85,7 @@ pub async fn look(addresses: &BTreeSet<&str>) -> (Vec<Shown>, u64, u64) {
     (shown.collect(), asked_ms, answered_ms)
 }
 
-/// The middle of the second that a date of HTTP names, in milliseconds since 1970.
+/// Parses an HTTP `Date` header into Unix time in milliseconds, choosing the middle of the second.
 fn clock_ms(date: &str) -> Option<u64> {
     const MONTHS: [&str; 12] =
         ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];

@@ -1,4 +1,4 @@
-//! `raftmq group create`.
+//! `raftmq group create`, and the parsing and display of retry backoff policies.
 
 use clap::Args;
 use raftmq_client::Admin;
@@ -17,28 +17,30 @@ use crate::quantity;
 
 #[derive(Args)]
 pub struct CreateArgs {
-    /// Up to 120 letters, digits and % | - _
+    /// Consumer group name: up to 120 letters, digits and % | - _
     name: String,
 
-    /// Deliveries before a message goes to the topic %DLQ%<group>, 1 to 1000
+    /// Maximum delivery attempts before a message moves to the dead-letter topic %DLQ%<group>, 1 to
+    /// 1000
     #[arg(long, default_value_t = 17, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(1..))]
     max_attempts: u32,
 
-    /// Deliver messages of one message group in order, one after the other
+    /// Deliver the messages of each message group in order, one at a time
     #[arg(long)]
     fifo: bool,
 
-    /// Delay before each retry, such as 1s,5s,30s (the last one for all further retries), or
-    /// exponential:initial=5s,max=2h,multiplier=2 [default: that of the client API]
+    /// Delay before each retry: a list such as 1s,5s,30s, whose last delay repeats, or
+    /// exponential:initial=5s,max=2h,multiplier=2 [default: the client API's backoff]
     #[arg(long, value_parser = backoff, value_name = "DELAYS")]
     backoff: Option<Backoff>,
 
-    /// Where it starts in a topic that is new to it: first, last, or a time like 2026-01-31T10:00:00Z
+    /// Start position in a topic that the group has not consumed before: first, last, or a time
+    /// such as 2026-01-31T10:00:00Z
     #[arg(long, default_value = "first", value_parser = quantity::position, value_name = "PLACE")]
     start: Start,
 
-    /// Receive rate limit of the whole group, in messages per second; 0 is no limit
+    /// Receive rate limit of the whole group, in messages per second; 0 means no limit
     #[arg(long, default_value_t = 0, value_name = "COUNT")]
     receive_rate: u32,
 
@@ -47,7 +49,7 @@ pub struct CreateArgs {
           value_parser = clap::value_parser!(u32).range(1..))]
     lite_subscriptions: u32,
 
-    /// Only the client that subscribed to a lite topic last receives from it
+    /// Deliver each lite topic only to the client that subscribed to it most recently
     #[arg(long)]
     lite_exclusive: bool,
 }
@@ -69,7 +71,7 @@ pub async fn run(args: CreateArgs, admin: &Admin, output: OutputArgs) -> Result<
         .print(&GroupView::from(created), |group| format!("consumer group {} is ready", group.name))
 }
 
-/// What a group waits between attempts.
+/// The delays between a consumer group's delivery attempts.
 #[derive(Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BackoffView {
@@ -95,7 +97,7 @@ impl BackoffView {
                 delays.iter().map(duration).collect::<Vec<_>>().join(", ")
             }
             BackoffView::Exponential { initial_ms, max_ms, multiplier } => format!(
-                "{} to {}, each {multiplier} times the one before",
+                "{} to {}, multiplier {multiplier}",
                 duration(initial_ms),
                 duration(max_ms)
             ),
@@ -103,12 +105,13 @@ impl BackoffView {
     }
 }
 
-/// The same, or `default`.
+/// Parses the `--backoff` value of `group update`, which also accepts `default`.
 pub fn changed_backoff(text: &str) -> Result<Backoff, String> {
     if text == "default" { Ok(Backoff::default()) } else { backoff(text) }
 }
 
-/// `1s,5s,30s`, or `exponential:` with what is to differ from `initial=1s,max=2h,multiplier=2`.
+/// Parses a list such as `1s,5s,30s`, or `exponential:` followed by overrides of
+/// `initial=1s,max=2h,multiplier=2`.
 fn backoff(text: &str) -> Result<Backoff, String> {
     let ms = |text: &str| quantity::duration(text).map(|duration| duration.as_millis() as u64);
     let Some(parts) = text.strip_prefix("exponential") else {
@@ -123,11 +126,12 @@ fn backoff(text: &str) -> Result<Backoff, String> {
             Some(("max", value)) => backoff.max_ms = ms(value)?,
             Some(("multiplier", value)) => {
                 backoff.multiplier =
-                    value.parse().map_err(|_| format!("{value:?} is not a number"))?;
+                    value.parse().map_err(|_| format!("invalid multiplier {value:?}: expected a number"))?;
             }
             _ => {
                 return Err(format!(
-                    "{part:?} is not known, write exponential:initial=5s,max=2h,multiplier=2"
+                    "invalid backoff parameter {part:?}: expected a value such as \
+                     exponential:initial=5s,max=2h,multiplier=2"
                 ));
             }
         }
@@ -148,9 +152,9 @@ mod tests {
         assert_eq!(text("1s,5s,10m"), "1.0 s, 5.0 s, 10.0 min");
         assert_eq!(
             text("exponential:initial=5s,max=3h,multiplier=1.5"),
-            "5.0 s to 3.0 h, each 1.5 times the one before"
+            "5.0 s to 3.0 h, multiplier 1.5"
         );
-        assert_eq!(text("exponential"), "1.0 s to 2.0 h, each 2 times the one before");
+        assert_eq!(text("exponential"), "1.0 s to 2.0 h, multiplier 2");
         for wrong in ["", "5", "1s,", "exponential:least=1s", "exponential:multiplier=x"] {
             assert!(backoff(wrong).is_err(), "{wrong}");
         }

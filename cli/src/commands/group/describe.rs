@@ -1,4 +1,4 @@
-//! `raftmq group describe`.
+//! `raftmq group describe`: shows a consumer group's settings, its lag per queue, and its clients.
 
 use std::collections::BTreeMap;
 
@@ -41,18 +41,19 @@ struct DescriptionView {
     clients: Vec<ClientView>,
 }
 
-/// What a group has not consumed.
+/// The messages that a consumer group has not consumed yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct LagView {
-    /// All that follow.
+    /// The sum of the ready, in-flight and deferred messages.
     pub lag_count: u64,
     pub ready_count: u64,
     pub inflight_count: u64,
-    /// Of those in flight: handed out more than once.
+    /// The in-flight messages that have been delivered more than once.
     pub retry_count: u64,
-    /// Held back behind a message of the same message group, or for another member's filter.
+    /// The messages deferred behind an earlier message of their message group, or for another
+    /// consumer's filter.
     pub held_count: u64,
-    /// Age of the oldest.
+    /// The age of the oldest unconsumed message, in milliseconds.
     pub lag_ms: u64,
 }
 
@@ -66,10 +67,10 @@ struct TopicView {
 #[derive(Serialize)]
 struct ProgressView {
     topic: String,
-    /// Of the lite topics of a topic, which stand together: how many there are.
+    /// The number of lite topics that this row aggregates, or `None` for an ordinary queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     lite_topic_count: Option<u64>,
-    /// Empty: there is only one.
+    /// The queue's broker group, or empty if the cluster has only one.
     #[serde(skip_serializing_if = "String::is_empty")]
     broker_group: String,
     queue_id: u32,
@@ -88,7 +89,7 @@ struct ClientView {
     client_type: String,
     last_seen_ms_ago: u64,
     alive: bool,
-    /// Messages that a push consumer has not acknowledged.
+    /// The number of messages that a push consumer has received but not acknowledged.
     kept_count: u64,
 }
 
@@ -106,17 +107,17 @@ impl From<&QueueProgress> for LagView {
 }
 
 impl LagView {
-    /// What a group has not consumed of all these queues.
+    /// Sums the lag over `queues`.
     pub fn of(queues: &[QueueProgress]) -> Self {
         queues.iter().map(Self::from).fold(Self::default(), Self::and)
     }
 
     pub fn text(&self) -> String {
         match self.lag_count {
-            0 => "no messages wait".to_owned(),
+            0 => "no backlog".to_owned(),
             count => format!(
-                "{count} messages behind: {} ready, {} in flight ({} of them again), {} held back; the \
-                 oldest is {} old",
+                "{count} messages behind: {} ready, {} in flight ({} redelivered), {} deferred; \
+                 the oldest is {} old",
                 self.ready_count,
                 self.inflight_count,
                 self.retry_count,
@@ -171,7 +172,8 @@ impl ProgressView {
         }
     }
 
-    /// Lite topics have none in common.
+    /// Formats a queue id or an offset. A row that aggregates lite topics has neither, and shows
+    /// `-`.
     fn place(&self, place: impl ToString) -> String {
         match self.lite_topic_count {
             Some(_) => "-".to_owned(),
@@ -181,7 +183,7 @@ impl ProgressView {
 }
 
 impl ClientView {
-    /// Adds what another broker group knows of it.
+    /// Merges another broker group's view of the same client.
     fn add(&mut self, other: &Self) {
         self.last_seen_ms_ago = self.last_seen_ms_ago.min(other.last_seen_ms_ago);
         self.alive |= other.alive;
@@ -203,7 +205,7 @@ impl From<GroupClient> for ClientView {
 }
 
 impl DescriptionView {
-    /// Of what each broker group says.
+    /// Merges the responses of all broker groups.
     fn of(parts: Vec<(String, DescribeGroupResponse)>) -> Self {
         let mut group = None;
         let (mut topics, mut progress) = (BTreeMap::<String, LagView>::new(), Vec::new());
@@ -215,7 +217,7 @@ impl DescriptionView {
                 *lag = lag.and(LagView::from(&queue));
                 progress.push(ProgressView::new(broker_group.clone(), queue));
             }
-            // The same client is connected to brokers of all groups.
+            // A client connects to every broker group, so it appears in several responses.
             for client in part.clients.into_iter().map(ClientView::from) {
                 let add = |known: &mut ClientView| known.add(&client);
                 clients.entry(client.client_id.clone()).and_modify(add).or_insert(client);
@@ -234,7 +236,8 @@ impl DescriptionView {
 fn text(description: &DescriptionView) -> String {
     let group = &description.group;
     let mut text = format!(
-        "consumer group {}\n  {}, starts at {}, max attempts {}, backoff {}, receives {}\n  created {}\n",
+        "consumer group {}\n  {}, starts at {}, max attempts {}, backoff {}, receives {}\n  \
+         created {}\n",
         group.name,
         group.order(),
         group.start,
@@ -244,7 +247,7 @@ fn text(description: &DescriptionView) -> String {
         group.created
     );
     if description.progress.is_empty() {
-        text.push_str("\nit has not received anything yet\n");
+        text.push_str("\nthe group has not received any messages yet\n");
     } else {
         text.push_str(&format!(
             "  {}\n\n{}",
@@ -356,10 +359,10 @@ mod tests {
         assert_eq!(topics, [("a", 12), ("b", 6)]);
         let text = text(&view);
         assert!(
-            text.contains("18 messages behind: 9 ready, 6 in flight (3 of them again)"),
+            text.contains("18 messages behind: 9 ready, 6 in flight (3 redelivered)"),
             "{text}"
         );
-        // A line for each queue and one for topic a as a whole.
+        // Only topic a has several queues, so only it gets a total row.
         let totals: Vec<_> = text.lines().filter(|line| line.contains(" all ")).collect();
         assert_eq!(totals.len(), 1, "{text}");
         assert!(totals[0].contains("   12    60.0 s"), "{text}");

@@ -1,4 +1,4 @@
-//! `raftmq group reset-offset`.
+//! `raftmq group reset-offset`: moves a consumer group's offsets in one topic.
 
 use clap::Args;
 use raftmq_client::Admin;
@@ -16,35 +16,35 @@ use crate::quantity;
 
 #[derive(Args)]
 pub struct ResetArgs {
-    /// The consumer group
+    /// Consumer group whose offsets are reset
     group: String,
 
-    /// The topic
+    /// Topic in which the offsets are reset
     #[arg(long)]
     topic: String,
 
-    /// Only this queue [default: all queues]
+    /// Reset only this queue [default: all queues]
     #[arg(long, value_name = "ID")]
     queue: Option<u32>,
 
-    /// The lite topic, for topics of type lite
+    /// Lite topic to reset, for topics of type lite
     #[arg(long, default_value = "", value_name = "NAME", hide_default_value = true)]
     lite_topic: String,
 
-    /// The new position: first, last, offset:N, or a time like 2026-01-31T10:00:00Z
+    /// New position: first, last, offset:N, or a time such as 2026-01-31T10:00:00Z
     #[arg(long, value_parser = target, value_name = "PLACE")]
     to: To,
 
-    /// Apply the change; without this, the command is a dry run
+    /// Reset the offsets; without this flag, the command is a dry run
     #[arg(long)]
     execute: bool,
 }
 
-/// An offset, or what a group can start with.
+/// Parses `offset:N` or a start position (`first`, `last` or a timestamp).
 fn target(text: &str) -> Result<To, String> {
     match text.strip_prefix("offset:") {
         Some(offset) => {
-            let wrong = |_| format!("{offset:?} is not an offset, write it like offset:100");
+            let wrong = |_| format!("invalid offset {offset:?}: expected a value such as offset:100");
             offset.parse().map(To::Offset).map_err(wrong)
         }
         None => quantity::position(text).map(To::Position),
@@ -84,7 +84,7 @@ struct ResetView {
 
 #[derive(Serialize)]
 struct QueueView {
-    /// Empty: there is only one.
+    /// The queue's broker group, or empty if the cluster has only one.
     #[serde(skip_serializing_if = "String::is_empty")]
     broker_group: String,
     queue_id: u32,
@@ -107,9 +107,9 @@ impl QueueView {
     fn effect(&self) -> String {
         let (from, to) = (self.from_offset, self.to_offset);
         match to.cmp(&from) {
-            std::cmp::Ordering::Less => format!("{} again", from - to),
+            std::cmp::Ordering::Less => format!("{} replayed", from - to),
             std::cmp::Ordering::Equal => "-".to_owned(),
-            std::cmp::Ordering::Greater => format!("{} passed over", to - from),
+            std::cmp::Ordering::Greater => format!("{} skipped", to - from),
         }
     }
 }
@@ -127,10 +127,10 @@ fn text(reset: &ResetView) -> String {
     }
     let (group, topic) = (&reset.group, &reset.topic);
     match reset.executed {
-        true => format!("{table}\nconsumer group {group} goes on from there in topic {topic}\n"),
+        true => format!("{table}\nreset the offsets of consumer group {group} in topic {topic}\n"),
         false => format!(
-            "{table}\nnothing was changed; run the same command with --execute to let consumer \
-             group {group} go on from there in topic {topic}\n"
+            "{table}\nnothing was changed; run the same command with --execute to reset the \
+             offsets of consumer group {group} in topic {topic}\n"
         ),
     }
 }
@@ -163,7 +163,7 @@ mod tests {
             queues: vec![queue(9, 4), queue(4, 9), queue(4, 4)],
         };
         let dry = text(&reset);
-        for part in ["5 again", "5 passed over", "nothing was changed", "--execute"] {
+        for part in ["5 replayed", "5 skipped", "nothing was changed", "--execute"] {
             assert!(dry.contains(part), "{part} is not in {dry}");
         }
         reset.executed = true;

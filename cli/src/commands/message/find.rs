@@ -1,4 +1,5 @@
-//! `raftmq message find`.
+//! `raftmq message find`: finds messages by id, key or store time, and shows their state in each
+//! consumer group.
 
 use clap::ArgGroup;
 use clap::Args;
@@ -31,38 +32,38 @@ use crate::quantity;
 #[derive(Args)]
 #[command(group(ArgGroup::new("what").required(true).args(["id", "key", "from"])))]
 pub struct FindArgs {
-    /// The topic to which it was sent
+    /// Topic to which the message was sent
     topic: String,
 
-    /// By message id
+    /// Find the message with this id
     #[arg(long)]
     id: Option<String>,
 
-    /// By one of its keys; the newest messages first
+    /// Find messages with this key, newest first
     #[arg(long)]
     key: Option<String>,
 
-    /// Stored at this time or later, like 2026-01-31T10:00:00Z; the oldest messages first
+    /// Find messages stored at or after this time, such as 2026-01-31T10:00:00Z, oldest first
     #[arg(long, value_parser = time_ms, value_name = "TIME")]
     from: Option<u64>,
 
-    /// Stored before this time [default: now]
+    /// With --from: find only messages stored before this time [default: now]
     #[arg(long, value_parser = time_ms, value_name = "TIME", requires = "from")]
     to: Option<u64>,
 
-    /// Only in this queue [default: all queues]
+    /// Search only this queue [default: all queues]
     #[arg(long, value_name = "ID")]
     queue: Option<u32>,
 
-    /// Only in this lite topic
+    /// Search only this lite topic
     #[arg(long, default_value = "", value_name = "NAME", hide_default_value = true)]
     lite_topic: String,
 
-    /// Messages to show per broker group, 1 to 100
+    /// Number of messages to show per broker group, 1 to 100
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100))]
     count: u32,
 
-    /// Show the history of each message; reads the log from that message onward
+    /// Show the delivery history of each message; this scans the log from that message onward
     #[arg(long)]
     history: bool,
 
@@ -103,14 +104,14 @@ pub async fn run(args: FindArgs, output: OutputArgs) -> Result<(), Failure> {
     });
     let mut views: Vec<_> = found.collect();
     if views.is_empty() {
-        let text = format!("no such message is in topic {}", args.topic);
+        let text = format!("no matching message found in topic {}", args.topic);
         return Err(Failure::new(Exit::NotFound, text));
     }
     if is_cut {
-        logging::print("warning: very many messages have that key; older ones may be missing\n");
+        logging::print("warning: too many messages have this key; older ones may be missing\n");
     }
     if args.history {
-        // Each of them may take seconds.
+        // Each history can take seconds to read.
         let mut progress = Progress::new(output, views.len() as u64);
         for (done, view) in (0..).zip(&mut views) {
             progress.show(done, "reading the log");
@@ -120,7 +121,8 @@ pub async fn run(args: FindArgs, output: OutputArgs) -> Result<(), Failure> {
     output.print(&views, |views| views.iter().map(text).collect())
 }
 
-/// `None`: it is in no queue, and so nobody got it.
+/// Fetches a message's history. Returns `None` if the message is not in a queue, and therefore was
+/// never delivered.
 async fn history(
     admin: &Admin,
     topic: &str,
@@ -141,7 +143,7 @@ async fn history(
 
 #[derive(Serialize)]
 struct FoundView {
-    /// Empty: there is only one.
+    /// The message's broker group, or empty if the cluster has only one.
     #[serde(skip_serializing_if = "String::is_empty")]
     broker_group: String,
     whereabouts: &'static str,
@@ -149,9 +151,9 @@ struct FoundView {
     queue_id: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     queue_offset: Option<u64>,
-    /// When it came to these whereabouts.
+    /// The time at which the message entered the state in `whereabouts`.
     since: String,
-    /// When it is due, or its producer is asked.
+    /// The delivery time of a delayed message, or the next check time of a half message.
     #[serde(skip_serializing_if = "Option::is_none")]
     next: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -164,7 +166,7 @@ struct FoundView {
     history: Option<HistoryView>,
 }
 
-/// How far a group is with it.
+/// The state of the message in one consumer group.
 #[derive(Serialize)]
 struct GroupView {
     group: String,
@@ -175,7 +177,7 @@ struct GroupView {
     until: Option<String>,
 }
 
-/// A queue and an offset in it; none before a message has come into a queue.
+/// The position of a message. The queue and offset are `None` until the message enters a queue.
 #[derive(Serialize)]
 pub struct PlaceView {
     pub topic: String,
@@ -258,7 +260,7 @@ fn text(found: &FoundView) -> String {
     };
     if found.whereabouts != "in queue" {
         let next = found.next.as_ref().map(|next| format!(", next at {next}")).unwrap_or_default();
-        let asked = found.checks.map(|it| format!(", asked {it} times")).unwrap_or_default();
+        let asked = found.checks.map(|it| format!(", checked {it} times")).unwrap_or_default();
         text += &format!("  {} since {}{next}{asked}\n", found.whereabouts, found.since);
     }
     for group in &found.groups {

@@ -1,4 +1,4 @@
-//! What happened to a message, for `raftmq message find --history`.
+//! Formats the delivery history of a message for `raftmq message find --history`.
 
 use raftmq_proto::raftmq::HistoryEvent;
 use raftmq_proto::raftmq::MessageHistoryResponse;
@@ -8,11 +8,11 @@ use serde::Serialize;
 use super::find::PlaceView;
 use crate::output;
 
-/// A history, in the order of the log.
+/// The events of one message, in log order.
 #[derive(Serialize)]
 pub struct HistoryView {
     events: Vec<EventView>,
-    /// Set when the log is longer than what is read for one history: how far it was read.
+    /// The time up to which the log was scanned, if the scan limit truncated the history.
     #[serde(skip_serializing_if = "Option::is_none")]
     cut_at: Option<String>,
     read_entries: u64,
@@ -21,7 +21,7 @@ pub struct HistoryView {
 
 #[derive(Serialize)]
 struct EventView {
-    /// `None`: the log no longer holds that entry.
+    /// The time of the event, or `None` if the log no longer contains its entry.
     time: Option<String>,
     log_index: u64,
     event: &'static str,
@@ -90,13 +90,13 @@ impl From<HistoryEvent> for EventView {
 }
 
 impl HistoryView {
-    /// A line for each event: when, what, where.
+    /// Formats the history with one line per event.
     pub fn text(&self) -> String {
         let lines = self.events.iter().map(|event| format!("  {}\n", event.text()));
         let mut text: String = lines.collect();
         if let Some(time) = &self.cut_at {
             text += &format!(
-                "  the history is cut off at {time}: {} entries and {} were read\n",
+                "  the history is truncated at {time}, after scanning {} entries ({})\n",
                 self.read_entries,
                 output::bytes(self.read_bytes)
             );
@@ -107,7 +107,7 @@ impl HistoryView {
 
 impl EventView {
     fn text(&self) -> String {
-        let time = self.time.as_deref().unwrap_or("before what the log holds");
+        let time = self.time.as_deref().unwrap_or("before the retained log");
         let mut text = format!("{time:<24}  {}", self.event);
         if let Some(attempt) = self.attempt {
             text += &format!(", attempt {attempt}");
@@ -160,6 +160,6 @@ mod tests {
              group g  client c@1  (t queue 3 offset 7)\n"
         );
         let told = MessageHistoryResponse { cut: true, ..told };
-        assert!(HistoryView::from(told).text().contains("is cut off at 1970-01-01T00:00:00Z"));
+        assert!(HistoryView::from(told).text().contains("is truncated at 1970-01-01T00:00:00Z"));
     }
 }

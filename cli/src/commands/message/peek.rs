@@ -1,4 +1,4 @@
-//! `raftmq message peek`.
+//! `raftmq message peek`: shows stored messages without consuming them.
 
 use clap::Args;
 use raftmq_proto::raftmq::PeekMessagesRequest;
@@ -15,22 +15,22 @@ use crate::output::OutputArgs;
 
 #[derive(Args)]
 pub struct PeekArgs {
-    /// The topic
+    /// Topic to read from
     topic: String,
 
-    /// Only this queue [default: all queues]
+    /// Show only this queue [default: all queues]
     #[arg(long, value_name = "ID")]
     queue: Option<u32>,
 
-    /// The lite topic, for topics of type lite
+    /// Lite topic to read from, for topics of type lite
     #[arg(long, default_value = "", value_name = "NAME", hide_default_value = true)]
     lite_topic: String,
 
-    /// Begin at this offset of each queue [default: the last messages]
+    /// Start at this offset in each queue [default: show the newest messages]
     #[arg(long)]
     offset: Option<u64>,
 
-    /// Messages from each queue, 1 to 100
+    /// Number of messages to show per queue, 1 to 100
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100))]
     count: u32,
 
@@ -57,7 +57,7 @@ pub async fn run(args: PeekArgs, output: OutputArgs) -> Result<(), Failure> {
     });
     let messages: Vec<_> = messages.collect();
     output.print(&messages, |messages| match messages.is_empty() {
-        true => "no messages there".to_owned(),
+        true => "no messages found".to_owned(),
         false => messages.iter().map(text).collect(),
     })
 }
@@ -65,7 +65,7 @@ pub async fn run(args: PeekArgs, output: OutputArgs) -> Result<(), Failure> {
 #[derive(Serialize)]
 pub struct MessageView {
     message_id: String,
-    /// Empty: there is only one.
+    /// The message's broker group, or empty if the cluster has only one.
     #[serde(skip_serializing_if = "String::is_empty")]
     broker_group: String,
     queue_id: i32,

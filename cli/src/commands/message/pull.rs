@@ -1,4 +1,4 @@
-//! `raftmq message pull`.
+//! `raftmq message pull`: reads one queue from an offset, like a pull consumer.
 
 use std::time::Duration;
 
@@ -18,26 +18,26 @@ use crate::quantity;
 
 #[derive(Args)]
 pub struct PullArgs {
-    /// The topic
+    /// Topic to read from
     topic: String,
 
-    /// The consumer group; its committed offsets do not change
+    /// Consumer group to read as; its committed offsets do not change
     #[arg(long, short)]
     group: String,
 
-    /// The queue
+    /// Queue to read from
     #[arg(long, value_name = "ID")]
     queue: u32,
 
-    /// The offset to start at
+    /// Offset of the first message to read
     #[arg(long)]
     offset: u64,
 
-    /// How many messages, 1 to 32
+    /// Maximum number of messages to read, 1 to 32
     #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u32).range(1..=32))]
     count: u32,
 
-    /// How long to wait for a first message
+    /// Time to wait for the first message
     #[arg(long, default_value = "5s", value_parser = quantity::duration, value_name = "DURATION")]
     wait: Duration,
 
@@ -119,7 +119,7 @@ fn text(pulled: &PulledView) -> String {
             message.content.body.excerpt()
         ));
     }
-    text.push_str(&format!("go on with --offset {}\n", pulled.next_offset));
+    text.push_str(&format!("continue with --offset {}\n", pulled.next_offset));
     text
 }
 
@@ -130,6 +130,6 @@ mod tests {
     #[test]
     fn the_next_offset_is_told() {
         let pulled = Pulled { deliveries: Vec::new(), next_offset: 7 };
-        assert_eq!(text(&PulledView::from(pulled)), "go on with --offset 7\n");
+        assert_eq!(text(&PulledView::from(pulled)), "continue with --offset 7\n");
     }
 }

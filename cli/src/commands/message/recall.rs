@@ -1,4 +1,4 @@
-//! `raftmq message recall`.
+//! `raftmq message recall`: cancels a delayed message before it is delivered.
 
 use clap::Args;
 use raftmq_client::Producer;
@@ -11,10 +11,10 @@ use crate::output::OutputArgs;
 
 #[derive(Args)]
 pub struct RecallArgs {
-    /// The topic it was sent to
+    /// Topic to which the delayed message was sent
     topic: String,
 
-    /// What `message send` printed
+    /// Recall handle printed by `raftmq message send`
     handle: String,
 
     #[command(flatten)]
@@ -28,6 +28,6 @@ pub async fn run(args: RecallArgs, output: OutputArgs) -> Result<(), Failure> {
     producer.close().await;
     let message_id = recalled?;
     output.print(&json!({ "message_id": message_id }), |_| {
-        format!("message {message_id} will not be received")
+        format!("message {message_id} is recalled and will not be delivered")
     })
 }

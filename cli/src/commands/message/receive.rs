@@ -1,4 +1,4 @@
-//! `raftmq message receive`.
+//! `raftmq message receive`: receives and acknowledges messages as a member of a consumer group.
 
 use std::time::Duration;
 use std::time::Instant;
@@ -21,19 +21,19 @@ use crate::output;
 use crate::output::OutputArgs;
 use crate::quantity;
 
-/// Servers wait at most this long for one receive.
+/// The longest long-polling time that servers allow.
 const POLL_MAX: Duration = Duration::from_secs(20);
-/// Servers wait at least this long, so asking for less only misleads.
+/// The shortest long-polling time. Servers wait this long even if a request specifies less.
 const POLL_MIN: Duration = Duration::from_secs(5);
-/// Messages in one receive.
+/// The maximum number of messages per receive request.
 const BATCH_MAX: u64 = 32;
 
 #[derive(Args)]
 pub struct ReceiveArgs {
-    /// The topic; %DLQ%<group> holds the dead letters of a group
+    /// Topic to receive from; %DLQ%<group> holds the dead letters of a consumer group
     topic: String,
 
-    /// The consumer group to receive for
+    /// Consumer group to receive as
     #[arg(long, short)]
     group: String,
 
@@ -45,11 +45,11 @@ pub struct ReceiveArgs {
     #[arg(long, default_value = "10s", value_parser = quantity::duration, value_name = "DURATION")]
     wait: Duration,
 
-    /// Do not acknowledge; the messages are redelivered after --invisible
+    /// Do not acknowledge the messages, so that they are redelivered after --invisible
     #[arg(long)]
     no_ack: bool,
 
-    /// How long received messages stay invisible to other consumers, 10s to 12h
+    /// Time for which received messages stay invisible to other consumers, 10s to 12h
     #[arg(long, default_value = "30s", value_parser = quantity::duration, value_name = "DURATION")]
     invisible: Duration,
 
@@ -61,7 +61,7 @@ pub struct ReceiveArgs {
     #[arg(long, value_name = "EXPRESSION", conflicts_with = "filter")]
     sql: Option<String>,
 
-    /// The lite topic to receive from, for topics of type lite; may be given more than once
+    /// Lite topic to receive from, for topics of type lite; can be repeated
     #[arg(long = "lite-topic", value_name = "NAME")]
     lite_topics: Vec<String>,
 
@@ -85,7 +85,7 @@ pub async fn run(args: ReceiveArgs, output: OutputArgs) -> Result<(), Failure> {
     }
 }
 
-/// Returns how many messages came.
+/// Receives and prints messages, and returns how many arrived.
 async fn receive(
     consumer: &Consumer,
     args: &ReceiveArgs,
@@ -110,7 +110,8 @@ async fn receive(
         count += received.deliveries.len() as u64;
         show(&received, args.no_ack, output)?;
         if !args.no_ack {
-            // Only now: what could not be printed comes again.
+            // Acknowledge only after printing, so that a message that could not be printed is
+            // redelivered.
             consumer.ack(&received.deliveries).await?.into_iter().collect::<Result<(), _>>()?;
         }
     }
@@ -128,11 +129,11 @@ fn show(received: &Received, no_ack: bool, output: OutputArgs) -> Result<(), Fai
 fn nothing_more(args: &ReceiveArgs, count: u64) -> Failure {
     let wait = output::duration(args.wait);
     let message = match count {
-        0 => format!("no message came within {wait}"),
-        _ => format!("only {count} of {} messages came within {wait}", args.count),
+        0 => format!("no message arrived within {wait}"),
+        _ => format!("only {count} of {} messages arrived within {wait}", args.count),
     };
     Failure::new(Exit::NotFound, message).hint(format!(
-        "see what is left with `raftmq group describe {}` and `raftmq topic describe {}`",
+        "check the backlog with `raftmq group describe {}` and `raftmq topic describe {}`",
         names::quoted(&args.group),
         names::quoted(&args.topic)
     ))
@@ -149,9 +150,10 @@ struct DeliveryView {
     content: ContentView,
     broker_name: String,
     address: String,
-    /// Between the clocks of producer and server; absent when the producer's is ahead.
+    /// The time from creation to storage, measured across the producer's and the server's clocks.
+    /// `None` if the producer's clock is ahead.
     born_to_stored_us: Option<u128>,
-    /// Between the clocks of server and this machine.
+    /// The time from storage to receipt, measured across the server's and this machine's clocks.
     stored_to_received_us: Option<u128>,
     is_corrupted: bool,
     receipt_handle: String,
@@ -216,7 +218,7 @@ fn travel(delivery: &DeliveryView, no_ack: bool) -> String {
     ];
     let mut steps: Vec<_> = steps.into_iter().flatten().collect();
     if no_ack {
-        steps.push("not acknowledged, it will come again".to_owned());
+        steps.push("not acknowledged, will be redelivered".to_owned());
     }
     steps.join(", ")
 }

@@ -1,4 +1,4 @@
-//! `raftmq message send`.
+//! `raftmq message send`: sends messages and shows where they were stored.
 
 use std::io::Read;
 use std::time::Duration;
@@ -20,41 +20,42 @@ use crate::quantity;
 
 #[derive(Args)]
 pub struct SendArgs {
-    /// The topic
+    /// Topic to send to
     topic: String,
 
-    /// The body; - reads it from standard input, and '' deletes the key from a compacted topic
+    /// Message body; - reads it from standard input, and '' deletes the key from a compacted topic
     body: String,
 
-    /// A tag that consumers can filter by
+    /// Message tag, which consumers can filter by
     #[arg(long)]
     tag: Option<String>,
 
-    /// A key to find the message by; may be given more than once
+    /// Message key, which `message find --key` can search for; can be repeated
     #[arg(long = "key", value_name = "KEY")]
     keys: Vec<String>,
 
-    /// A user property; may be given more than once
+    /// User property of the message; can be repeated
     #[arg(long = "property", value_name = "KEY=VALUE", value_parser = quantity::property)]
     properties: Vec<(String, String)>,
 
-    /// Deliver in order after the earlier messages of this group; for topics of type fifo
+    /// Message group within which messages are delivered in order; for topics of type fifo
     #[arg(long, value_name = "GROUP")]
     message_group: Option<String>,
 
-    /// Deliver after this delay at the earliest; for topics of type delay
+    /// Deliver no earlier than after this delay; for topics of type delay
     #[arg(long, value_parser = quantity::duration, value_name = "DURATION")]
     delay: Option<Duration>,
 
-    /// Deliver at this time at the earliest, like 2026-01-31T10:00:00Z; for topics of type delay
+    /// Deliver no earlier than this time, such as 2026-01-31T10:00:00Z; for topics of type delay
     #[arg(long, value_parser = quantity::time, value_name = "TIME", conflicts_with = "delay")]
     at: Option<SystemTime>,
 
-    /// Higher priorities are delivered first; for topics of type priority
+    /// Message priority, where higher values are delivered first; for topics of type priority
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(..=i32::MAX as i64))]
     priority: Option<u32>,
 
-    /// Send to this lite topic, whose subscribers receive in order; for topics of type lite
+    /// Lite topic to send to, whose subscribers receive its messages in order; for topics of type
+    /// lite
     #[arg(long, value_name = "NAME")]
     lite_topic: Option<String>,
 
@@ -70,7 +71,8 @@ pub async fn run(args: SendArgs, output: OutputArgs) -> Result<(), Failure> {
     let body = read_body(&args.body)?;
     if body.is_empty() && args.keys.is_empty() {
         return Err(Failure::usage(
-            "the body is empty: a message needs a byte, and a deletion a --key",
+            "the body is empty; send at least one byte, or add --key to delete a key from a \
+             compacted topic",
         ));
     }
     let options = ProducerOptions::new(args.endpoint.endpoints(), &*args.topic);
@@ -116,7 +118,7 @@ fn read_body(body: &str) -> Result<Bytes, Failure> {
 struct SentView {
     message_id: String,
     queue_offset: i64,
-    /// Of a delayed message.
+    /// The handle that recalls a delayed message. Empty for other messages.
     #[serde(skip_serializing_if = "String::is_empty")]
     recall_handle: String,
     broker_name: String,
@@ -154,7 +156,7 @@ impl From<Sent> for SentView {
 }
 
 fn text(sent: &SentView) -> String {
-    // A delayed message has no place in a queue yet.
+    // A delayed message has no queue offset yet.
     let place = match sent.recall_handle.as_str() {
         "" => format!("offset {}", sent.queue_offset),
         handle => format!("recall handle {handle}"),

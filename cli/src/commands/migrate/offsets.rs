@@ -1,4 +1,4 @@
-//! Brings consumer groups to the same message in the other cluster.
+//! Translates consumer offsets, so that a group resumes at the same message in the target cluster.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,10 +21,11 @@ struct Groups {
     group_list: Vec<String>,
 }
 
-/// Copies the offsets of all groups that consume a topic; returns how many there are.
+/// Copies the offsets of every group that consumes `topic`, and returns the number of groups.
 ///
 /// # Errors
-/// The first of a group. The others are copied all the same.
+/// Returns an error if a broker cannot list its groups or a group fails. The remaining groups are
+/// still copied.
 pub async fn copy(
     from: &Arc<Cluster>,
     to: &Arc<Cluster>,
@@ -54,14 +55,18 @@ pub async fn copy(
     trouble.map_or(Ok(count), Err)
 }
 
-/// Whether the new cluster lacks a group because the old one does: RocketMQ keeps the offsets of a group that was deleted.
+/// Returns whether `error` means that the group was deleted at the source. RocketMQ keeps the
+/// offsets of deleted groups.
 async fn was_deleted(from: &Cluster, group: &str, error: &CallError) -> bool {
     error.is(codes::SUBSCRIPTION_GROUP_NOT_EXIST)
         && settings::groups_of_applications(from).await.is_ok_and(|all| !all.contains_key(group))
 }
 
-/// A group with members in the new cluster has moved: its offsets are left alone, and what it is to try again follows
-/// it. When its members are away, its offsets never go back.
+/// Copies the offsets of one group.
+///
+/// A group with members in the target cluster has moved. Its offsets are left unchanged, and its
+/// retry messages are moved once it has no members at the source. Even if its members disconnect
+/// later, its offsets are never rewound.
 async fn copy_group(
     from: &Arc<Cluster>,
     to: &Arc<Cluster>,
@@ -102,12 +107,13 @@ async fn copy_one(
 ) -> Result<(), CallError> {
     let Some(source) = get(from, topic, group, &queue.source).await? else { return Ok(()) };
     let known = queue.offsets.lock().get(group).copied();
-    // What was done to the group in the new cluster since then stays.
+    // The source offset is unchanged, so keep any change that was made in the target cluster.
     if known.is_some_and(|last| last.source == Some(source)) {
         return Ok(());
     }
     let now = get(to, topic, group, &queue.target).await?;
-    // RocketMQ 4 keeps the offsets of a topic that was deleted: in a queue that was empty they are nobody's.
+    // RocketMQ 4 keeps the offsets of a deleted topic. An offset in a queue that started empty is
+    // therefore stale and may be overwritten.
     let first = CopiedOffset { source: None, target: now.filter(|_| queue.is_new()) };
     let last = *queue.offsets.lock().entry(group.to_owned()).or_insert(first);
     let Some(offset) = queue.translate(source).await? else { return Ok(()) };
@@ -119,13 +125,14 @@ async fn copy_one(
     Ok(())
 }
 
-/// Whether a group that is at `now` in the new cluster goes to `offset`: back only from where it was put `last`.
+/// Returns whether the target offset `now` should be set to `offset`. It moves backwards only if it
+/// still has the value that the migration wrote `last`.
 fn follows(now: Option<i64>, offset: i64, last: Option<i64>) -> bool {
-    // RocketMQ says 0 where a group has not begun.
+    // RocketMQ reports 0 for a group that has not consumed the queue yet.
     now.is_none_or(|now| now == 0 || now < offset || Some(now) == last)
 }
 
-/// Where a group resumes in a queue; `None`: it has not begun with it.
+/// Returns a group's offset in a queue, or `None` if the group has not consumed the queue yet.
 pub async fn get(
     cluster: &Cluster,
     topic: &str,
@@ -135,7 +142,8 @@ pub async fn get(
     query(cluster, queue, about(codes::QUERY_CONSUMER_OFFSET, topic, group, queue)).await
 }
 
-/// Like [`get`], but only an offset that was committed: brokers otherwise answer 0 for a topic that is younger than the group.
+/// Like [`get`], but returns only a committed offset. By default, brokers report 0 for a topic that
+/// is newer than the group.
 pub async fn committed(
     cluster: &Cluster,
     topic: &str,
@@ -181,14 +189,14 @@ mod tests {
         let (queue, topic) = (Queue { broker: "b".to_owned(), id: 0 }, "t".to_owned());
         let queue = QueueCopy::new(cluster.clone(), cluster.clone(), topic, queue.clone(), queue);
         let copied = copy(&cluster, &cluster, "t", &[Arc::new(queue)]).await;
-        assert!(copied.is_err(), "`raftmq migrate --once` would end without their offsets");
+        assert!(copied.is_err(), "`raftmq migrate --once` would exit without copying offsets");
     }
 
     #[test]
     fn what_a_group_consumed_in_the_new_cluster_is_not_taken_back() {
         assert!(follows(None, 5, None) && follows(Some(0), 0, None) && follows(Some(4), 5, None));
-        assert!(!follows(Some(6), 5, None), "an earlier copy, or the group itself, was further");
-        assert!(!follows(Some(6), 5, Some(4)), "the group went on from 4");
-        assert!(follows(Some(6), 5, Some(6)), "it was set back in the old cluster");
+        assert!(!follows(Some(6), 5, None), "an earlier run or the group itself was ahead");
+        assert!(!follows(Some(6), 5, Some(4)), "the group has advanced from 4 in the target");
+        assert!(follows(Some(6), 5, Some(6)), "the offset was rewound at the source");
     }
 }

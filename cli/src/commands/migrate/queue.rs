@@ -1,4 +1,7 @@
-//! Copies one queue into another.
+//! Copies the messages of one queue, in order, into a queue of another cluster.
+//!
+//! Each copy records its source queue and offset in the `COPY_OF` property. The copier uses these
+//! markers to resume after a restart and to translate consumer offsets.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -23,23 +26,26 @@ use raftmq_proto::remoting::record;
 use raftmq_proto::remoting::record::Batched;
 use raftmq_proto::remoting::record::Record;
 
-/// What servers give at once.
+/// The maximum number of messages that servers return for one pull.
 const PULL_MAX: i64 = 32;
 const PULL_WAIT: Duration = Duration::from_secs(10);
-/// What RaftMQ gives at once. A mirror may be far from one of the clusters.
+/// RaftMQ's limit on messages per pull. Mirrors use it because one of the clusters may be far away.
 const MIRROR_PULL_MAX: i64 = 256;
-/// Bytes of a request with several messages; brokers take 4 MiB.
+/// The maximum size of a batch send, in bytes. Brokers accept up to 4 MiB.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// How far back the last copy may be, behind messages that producers sent to the new cluster already.
+/// The maximum number of messages to scan backwards for the last copy, past messages that producers
+/// have already sent to the target.
 const LOOK_BACK_MAX: i64 = 100_000;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// In a pull: it says how far the group is, waits, and has its filter with it.
+/// Bits of a pull's `sysFlag`: the request commits an offset, uses long polling, and carries its
+/// filter.
 const COMMITS: i64 = 1;
 const WAITS: i64 = 2;
 const HAS_FILTER: i64 = 4;
-/// In the system flag of a message: its body is compressed, and how.
+/// The bits of a message's system flag that indicate compression and its algorithm.
 const COMPRESSION: i32 = 0x701;
-/// What a broker did with the original: a copy would be delayed or held back again.
+/// Properties that the source broker has already acted on. They are removed, because the copy would
+/// otherwise be delayed or treated as a half message again.
 const DONE: [&str; 11] = [
     "CLUSTER",
     "DELAY",
@@ -57,34 +63,35 @@ const DONE: [&str; 11] = [
 #[derive(Default)]
 struct Progress {
     copied: u64,
-    /// Offset of the next message to copy.
+    /// The source offset of the next message to copy.
     next: i64,
-    /// Where the source ends; `None`: not known yet.
+    /// The end offset of the source queue, or `None` before the first pull.
     end: Option<i64>,
-    /// Offset of a copy less that of its original.
+    /// The offset of a copy minus the offset of its original.
     shift: Option<i64>,
-    /// The first original of which that is known for sure: before it may be offsets that hold no message.
+    /// The first source offset for which `shift` is exact. Earlier offsets may include gaps without
+    /// a message.
     shift_from: i64,
-    /// See [`QueueCopy::is_new`].
+    /// Whether the target was empty at the start; see [`QueueCopy::is_new`].
     is_new: bool,
     trouble: Option<String>,
 }
 
-/// A queue and its copy.
+/// Copies one source queue into one target queue.
 pub struct QueueCopy {
     from: Arc<Cluster>,
     to: Arc<Cluster>,
     topic: String,
     pub source: Queue,
     pub target: Queue,
-    /// What the copies are marked with.
+    /// The source identifier written into each copy's `COPY_OF` property.
     source_name: String,
     progress: Mutex<Progress>,
-    /// By group: the offset that was copied last.
+    /// The most recently copied offset of each consumer group.
     pub offsets: Mutex<BTreeMap<String, CopiedOffset>>,
 }
 
-/// How far a group was in the source, and the offset that it got in the target for it.
+/// A consumer group's offset in the source queue, and its translation in the target queue.
 #[derive(Clone, Copy, Default)]
 pub struct CopiedOffset {
     pub source: Option<i64>,
@@ -104,24 +111,25 @@ impl QueueCopy {
         Self { from, to, topic, source, target, source_name, progress, offsets }
     }
 
-    /// Marks the copies with the id of the topic, too: other clusters may have a broker of the same name.
+    /// Adds the topic id to the source identifier, because other clusters may have a broker with
+    /// the same name.
     pub fn with_id(mut self, topic_id: &str) -> Self {
         self.source_name = format!("{topic_id}/{}", self.source_name);
         self
     }
 
-    /// Messages copied by this process.
+    /// Returns the number of messages that this process has copied.
     pub fn copied(&self) -> u64 {
         self.progress.lock().copied
     }
 
-    /// Messages to copy; `None`: not known yet.
+    /// Returns the number of messages still to be copied, or `None` if it is not known yet.
     pub fn left(&self) -> Option<u64> {
         let progress = self.progress.lock();
         progress.end.map(|end| (end - progress.next).max(0) as u64)
     }
 
-    /// Whether the target was empty when this process began.
+    /// Returns whether the target queue was empty when this process started.
     pub fn is_new(&self) -> bool {
         self.progress.lock().is_new
     }
@@ -130,7 +138,8 @@ impl QueueCopy {
         self.progress.lock().trouble.clone()
     }
 
-    /// Where a group resumes in the copy, if it resumes at `offset` in the original; `None`: the copy is not that far.
+    /// Translates a source offset into a target offset. Returns `None` if the copy has not reached
+    /// `offset` yet.
     pub async fn translate(&self, offset: i64) -> Result<Option<i64>, CallError> {
         let (shift, shift_from) = {
             let progress = self.progress.lock();
@@ -144,8 +153,8 @@ impl QueueCopy {
         }
     }
 
-    /// Where the copy of the message at `offset` is, or that of the first one after it: before `end`, and most likely
-    /// at `guess`.
+    /// Binary-searches the target below `end` for the copy of the first message at or after the
+    /// source `offset`. The search starts at `guess`.
     async fn find_copy(&self, offset: i64, guess: i64, mut end: i64) -> Result<i64, CallError> {
         let mut begin = bound(&self.to, &self.topic, &self.target, codes::GET_MIN_OFFSET).await?;
         let mut look_at = guess.max(begin);
@@ -162,14 +171,15 @@ impl QueueCopy {
         Ok(begin)
     }
 
-    /// Copies until it is dropped, from where [`Self::begin`] said.
+    /// Copies messages until the future is dropped, starting at the position that [`Self::begin`]
+    /// found.
     pub async fn run(self: Arc<Self>) {
         let mut ended = self.copy().await;
         loop {
             let Err(error) = ended;
             self.progress.lock().trouble = Some(error.to_string());
             tokio::time::sleep(RETRY_PAUSE).await;
-            // What was under way may have been stored.
+            // The send that was in flight may have been stored, so find the resume position again.
             ended = match self.begin().await {
                 Ok(()) => self.copy().await,
                 Err(error) => Err(error),
@@ -188,7 +198,7 @@ impl QueueCopy {
             progress.copied += records.len() as u64;
             progress.next = after.unwrap_or(next);
             progress.end = answer.number("maxOffset").or(progress.end);
-            // Offsets that hold no message have no copy.
+            // Source offsets without a message have no copy, which changes the shift.
             let without = progress.next - next - records.len() as i64;
             if without != 0 {
                 progress.shift = progress.shift.map(|shift| shift - without);
@@ -197,12 +207,14 @@ impl QueueCopy {
         }
     }
 
-    /// Finds the last copy, or begins with the first message.
+    /// Finds the resume position: after the last copied message, or else at the start of the
+    /// source.
     pub async fn begin(&self) -> Result<(), CallError> {
-        // Dead letters of several brokers come together, among those of the new cluster.
+        // A dead-letter queue mixes copies from several source brokers with the target cluster's
+        // own dead letters.
         let is_mixed = settings::holds_dead_letters(&self.topic);
         if is_mixed {
-            // Their topic comes into being when it is first read.
+            // A dead-letter topic is created by its first read.
             self.pull(&self.to, &self.target, 0, Duration::ZERO).await?;
         }
         let end = bound(&self.to, &self.topic, &self.target, codes::GET_MAX_OFFSET).await?;
@@ -212,7 +224,7 @@ impl QueueCopy {
             let until = from;
             from = (from - PULL_MAX).max(begin);
             let (mut next, mut last) = (from, None);
-            // Answers hold fewer messages if these are large.
+            // A response contains fewer messages than requested if they are large.
             while next < until {
                 let (answer, records) =
                     self.pull(&self.to, &self.target, next, Duration::ZERO).await?;
@@ -231,14 +243,16 @@ impl QueueCopy {
             }
         }
         if end > 0 && self.progress.lock().shift.is_some() {
-            // Retention has deleted the copies, or producers have sent much since. One that was under way when the
-            // connection broke would have been found.
+            // Retention has deleted the copies, or producers have sent many messages since. Keep
+            // the known position: the scan would have found a copy that was in flight when the
+            // connection broke.
             return Ok(());
         }
         if end > 0 && !is_mixed {
             return Err(CallError::Impossible(format!(
-                "queue {} of broker {} has messages, and none of the last is a copy from here. If its producers \
-                 have moved already, the copy cannot begin again; otherwise copy into a topic that is empty",
+                "queue {} of broker {} has messages, but none of the latest is a copy from this \
+                 source. If its producers have already moved, the migration cannot be restarted; \
+                 otherwise copy into an empty topic",
                 self.target.id, self.target.broker
             )));
         }
@@ -251,15 +265,15 @@ impl QueueCopy {
         Ok(())
     }
 
-    /// The offset of the original, if the message is a copy out of this queue.
+    /// Returns the source offset of `copy`, if it was copied from this source queue.
     pub fn origin(&self, copy: &Record) -> Option<i64> {
         let properties = properties::parse(&copy.properties);
         let mut originals = properties.get(COPY_OF)?.split(' ');
         originals.find_map(|it| it.strip_prefix(&self.source_name)?.strip_prefix(':')?.parse().ok())
     }
 
-    /// The offset after the original that was copied last, if its copy is among the last messages of the target, which
-    /// begins and ends there.
+    /// Returns the source offset that follows the last copied message, if a copy is among the last
+    /// messages of the offset range `target`.
     pub async fn copied_until(&self, target: &Range<i64>) -> Result<Option<i64>, CallError> {
         let from = (target.end - PULL_MAX).max(target.start);
         let (_, records) = self.pull(&self.to, &self.target, from, Duration::ZERO).await?;
@@ -277,7 +291,7 @@ impl QueueCopy {
         read(cluster, queue, self.pull_request(queue, offset, wait)).await
     }
 
-    /// Waits for messages of the source from `offset` on, and notes that `group` has consumed all before.
+    /// Long-polls the source from `offset`, and commits `offset` for `group`.
     pub async fn pull_for(
         &self,
         group: &str,
@@ -308,9 +322,11 @@ impl QueueCopy {
             .with("expressionType", "TAG")
     }
 
-    /// Sends copies in as few requests as possible, and returns their offsets. Those that are compressed or were tried
-    /// before go alone: a batch says both once for all. So do large ones: what a batch adds to them may be too much for the
-    /// broker.
+    /// Sends copies of `records` in as few requests as possible, and returns their target offsets.
+    ///
+    /// Compressed and retried messages are sent individually, because a batch has one system flag
+    /// and one retry count for all its messages. So are large messages, which the batch overhead
+    /// could push over the broker's limit.
     pub async fn send(&self, records: &[Record]) -> Result<Vec<i64>, CallError> {
         let (mut batch, mut bytes, mut offsets) = (Vec::new(), 0, Vec::new());
         for record in records {
@@ -340,14 +356,15 @@ impl QueueCopy {
     fn copy_of(&self, record: &Record) -> Batched {
         let mut properties: BTreeMap<_, _> = properties::parse(&record.properties);
         let earlier = properties.remove(COPY_OF).map_or(String::new(), |it| format!(" {it}"));
-        // A copy in a RocketMQ still has it.
+        // Keep the original creation time if the record is itself a copy stored in RocketMQ.
         let born_ms = properties.remove(COPY_BORN_MS).unwrap_or_else(|| record.born_ms.to_string());
         properties.retain(|name, _| !DONE.contains(&name.as_str()));
         let own = properties.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         let mut text = properties::to_text(own);
         let origin = format!("{}:{}{earlier}", self.source_name, record.queue_offset);
         let origin = properties::to_text([(COPY_OF, origin.as_str())]);
-        // Without the first, a copy that begins again right after this message stores it twice.
+        // Add the markers only if they fit. Without `COPY_OF`, a restart right after this message
+        // copies it twice.
         for added in [origin, properties::to_text([(COPY_BORN_MS, born_ms.as_str())])] {
             if text.len() + added.len() <= PROPERTY_BYTES_MAX {
                 text += &added;
@@ -374,13 +391,15 @@ impl QueueCopy {
         let request = self
             .header(codes::SEND_MESSAGE_V2, record, record.system_flag & COMPRESSION)
             .with("j", record.reconsume_times)
-            // What is to be tried again stays so: its consumers may allow more attempts than their group says.
+            // Keep a retry message from being dead-lettered: its consumers may allow more attempts
+            // than the group's setting.
             .with("l", i32::MAX);
         let Batched { flag, body, properties } = copy;
         let request =
             request.with("h", flag).with("i", properties).with("m", false).with_body(body);
         match self.store(request.clone()).await {
-            // RaftMQ takes no body that consumers cannot decompress. Copying continues with the body unchanged.
+            // RaftMQ rejects a body that consumers cannot decompress. Send the same bytes without
+            // the compression flag, so that the copy continues.
             Err(error)
                 if error.is(codes::MESSAGE_ILLEGAL) && record.system_flag & COMPRESSION != 0 =>
             {
@@ -399,7 +418,7 @@ impl QueueCopy {
             .with("g", record.born_ms)
     }
 
-    /// Returns the offset of the first message.
+    /// Sends `request` to the target broker and returns the offset of the first stored message.
     async fn store(&self, request: Frame) -> Result<i64, CallError> {
         let answer = self.to.ask_broker(&self.target.broker, request).await?;
         Ok(answer.number("queueOffset").unwrap_or(0))
@@ -421,7 +440,7 @@ async fn read(
     Ok((answer, records))
 }
 
-/// Where a queue begins or ends, as the code asks.
+/// Returns the start or the end offset of a queue, for `code` `GET_MIN_OFFSET` or `GET_MAX_OFFSET`.
 pub async fn bound(
     cluster: &Cluster,
     topic: &str,
@@ -433,7 +452,8 @@ pub async fn bound(
     answer.number("offset").ok_or_else(|| CallError::Malformed(queue.broker.clone()))
 }
 
-/// Where to resume after a pull. Without records the answer says it: what is older was deleted, or is no message.
+/// Returns the offset at which to continue after a pull. An empty response supplies it, skipping
+/// offsets that were deleted or have no message.
 pub fn next_offset(answer: &Frame, records: &[Record]) -> Option<i64> {
     let after_last = records.last().map(|last| last.queue_offset + 1);
     after_last.or(answer.number("nextBeginOffset"))
@@ -444,7 +464,8 @@ mod tests {
     use super::*;
     use crate::commands::migrate::fake::cluster;
 
-    /// Its broker takes neither batches nor compressed messages. A replica is away. The queue ends at 7, and has no copies.
+    /// Returns a copier whose broker rejects batches and compressed messages and has an unavailable
+    /// replica. The queue ends at offset 7 and contains no copies.
     async fn copy(min_offset: i64) -> QueueCopy {
         let cluster = cluster(move |request| match (request.code, request.text("f")) {
             (codes::SEND_MESSAGE_V2, "0") => {

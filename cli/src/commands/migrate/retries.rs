@@ -1,6 +1,7 @@
-//! Moves the messages that a consumer group is to try again, once the group itself has moved.
+//! Moves a consumer group's retry messages after the group itself has moved to the other cluster.
 //!
-//! Not here: those that are not due yet. They come into the same queue at the source, and are taken along later.
+//! Retries that are not due yet are not copied. They enter the source's retry queue when they are
+//! due, and a later pass moves them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +14,8 @@ use super::offsets;
 use super::queue::QueueCopy;
 use super::queue::next_offset;
 
-/// Copies what the group has not tried again at the source, and notes there that it has.
+/// Copies the group's unconsumed retry messages to the target, and marks them as consumed at the
+/// source.
 pub async fn take_along(
     from: &Arc<Cluster>,
     to: &Arc<Cluster>,
@@ -45,7 +47,7 @@ async fn take_queue(
             return Ok(());
         }
         next = after;
-        // If this fails they are sent again, and a group may get them twice.
+        // If this commit fails, the messages are copied again and the group may receive duplicates.
         offsets::set(from, topic, group, source, next).await?;
     }
 }

@@ -1,4 +1,4 @@
-//! Which topics and consumer groups there are, and the same at the other cluster.
+//! Lists the topics and consumer groups of a cluster, and creates them in another cluster.
 
 use std::collections::BTreeSet;
 use std::collections::HashMap;
@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use serde_json::json;
 
-/// What RocketMQ makes for itself.
+/// RocketMQ's system topics, which are not copied.
 const OWN_TOPICS: [&str; 8] = [
     "TBW102",
     "BenchmarkTest",
@@ -26,11 +26,12 @@ const OWN_TOPICS: [&str; 8] = [
     "wheel_timer",
 ];
 const OWN_TOPIC_BEGINNINGS: [&str; 3] = ["RMQ_SYS_", "rmq_sys_", names::RETRY_PREFIX];
-/// Begins the names of the groups with which `raftmq mirror` notes how far it is.
+/// The name prefix of the consumer groups in which `raftmq mirror` stores its progress.
 pub const MIRROR_PREFIX: &str = "RAFTMQ_MIRROR_";
-/// Attribute of a topic of RaftMQ whose type RocketMQ's tools do not know.
+/// The topic attribute for RaftMQ topic types that RocketMQ's tools do not know.
 const TYPE: &str = "raftmq.type";
-/// Attribute of a topic of RaftMQ that got more queues: how many it had before. That decides the queue of each message group.
+/// The topic attribute with a RaftMQ topic's queue count before queues were added. Message groups
+/// are mapped to queues by this count.
 const MESSAGE_GROUP_QUEUE_COUNT: &str = "raftmq.messageGroupQueueCount";
 const OWN_GROUP_BEGINNINGS: [&str; 9] = [
     MIRROR_PREFIX,
@@ -69,17 +70,18 @@ struct TopicSettings {
     read_queue_nums: u32,
 }
 
-/// Whether it is the topic with the dead letters of a group. RocketMQ has a queue of it at each broker, and all come
-/// into one queue here.
+/// Returns whether `topic` is a dead-letter topic. RocketMQ has one queue of it per broker, and all
+/// of them are copied into a single queue.
 pub fn holds_dead_letters(topic: &str) -> bool {
     topic.starts_with(names::DEAD_LETTER_PREFIX)
 }
 
-/// The topics of applications, and those with the dead letters of their groups.
+/// Returns the application topics and the dead-letter topics of application groups.
 pub async fn topics(cluster: &Cluster) -> Result<Vec<String>, CallError> {
     let answer = cluster.ask(Frame::request(codes::GET_ALL_TOPIC_LIST_FROM_NAMESERVER)).await?;
     let Topics { topic_list: mut topics } = cluster.json(&answer.body)?;
-    // Each broker and each cluster has a topic of its name, and a cluster one for answers.
+    // Every broker and cluster has a system topic with its name, and every cluster has a reply
+    // topic.
     let mut own = cluster.brokers().await?;
     for name in cluster.names().await? {
         own.extend([format!("{name}{}", names::REPLY_TOPIC_SUFFIX), name]);
@@ -90,14 +92,14 @@ pub async fn topics(cluster: &Cluster) -> Result<Vec<String>, CallError> {
         !OWN_TOPICS.contains(&topic.as_str())
             && !OWN_TOPIC_BEGINNINGS.iter().any(|beginning| topic.starts_with(beginning))
             && !own.contains(topic)
-            // Dead letters stay when their group is deleted.
+            // A dead-letter topic outlives its group, so skip it if the group was deleted.
             && group.is_none_or(|group| groups.contains_key(group))
     });
     topics.sort_unstable();
     Ok(topics)
 }
 
-/// Makes the topic if it is missing; returns its queues, each with the one that it is copied to.
+/// Creates the topic in the target if it is missing, and returns the (source, target) queue pairs.
 pub async fn copy_topic(
     from: &Cluster,
     to: &Cluster,
@@ -105,7 +107,7 @@ pub async fn copy_topic(
 ) -> Result<Vec<(Queue, Queue)>, CallError> {
     let sources = from.queues(topic).await?;
     let sources = sources.filter(|queues| !queues.is_empty()).ok_or_else(|| {
-        CallError::NotFound(format!("topic {topic} does not exist where it is to be copied from"))
+        CallError::NotFound(format!("topic {topic} does not exist in the source cluster"))
     })?;
     let targets = match existing_queues(to, topic).await? {
         Some(queues) => queues,
@@ -116,7 +118,7 @@ pub async fn copy_topic(
     };
     if targets.len() < sources.len() && !holds_dead_letters(topic) {
         return Err(CallError::Impossible(format!(
-            "topic {topic} exists with {} queues and needs {}, one for each that is copied",
+            "topic {topic} has {} queues in the target cluster but needs {}, one per source queue",
             targets.len(),
             sources.len()
         )));
@@ -124,18 +126,18 @@ pub async fn copy_topic(
     Ok(sources.into_iter().zip(targets.into_iter().cycle()).collect())
 }
 
-/// The queues of a topic as its brokers know them; none: it does not exist. Name servers also have routes of topics that
-/// come into being when they are first used.
+/// Returns a topic's queues according to its brokers, or no queues if it does not exist. Routes are
+/// not used, because name servers also return routes for topics that would be auto-created.
 pub async fn queues(cluster: &Cluster, topic: &str) -> Result<Vec<Queue>, CallError> {
     let mut queues = Vec::new();
     for broker in cluster.brokers().await? {
         let settings = settings_at(cluster, topic, &broker).await?.unwrap_or_default();
         if settings.attributes.contains_key("cleanup.policy") {
-            let text = format!("topic {topic} is compacted: only other topics can be mirrored");
+            let text = format!("topic {topic} is compacted and cannot be mirrored");
             return Err(CallError::Impossible(text));
         }
         if settings.attributes.get(TYPE).is_some_and(|name| name == "LITE") {
-            let text = format!("topic {topic} is of type lite: only other topics can be mirrored");
+            let text = format!("topic {topic} is of type lite and cannot be mirrored");
             return Err(CallError::Impossible(text));
         }
         queues.extend((0..settings.read_queue_nums).map(|id| Queue { broker: broker.clone(), id }));
@@ -143,13 +145,14 @@ pub async fn queues(cluster: &Cluster, topic: &str) -> Result<Vec<Queue>, CallEr
     Ok(queues)
 }
 
-/// How many of the `queues` of a topic take message groups, in each of its broker groups. Empty if its type has none.
+/// Returns, for each broker group, the number of queues that message groups are mapped to. Empty if
+/// the topic type has no message groups.
 pub async fn message_group_queue_counts(
     cluster: &Cluster,
     topic: &str,
     queues: &[Queue],
 ) -> Result<Vec<u32>, CallError> {
-    // By the id of the topic, which each broker group has its own of.
+    // The key is the topic id, which differs between broker groups.
     let mut counts = HashMap::<Option<String>, u32>::new();
     for broker in BTreeSet::from_iter(queues.iter().map(|queue| queue.broker.as_str())) {
         let settings = settings_at(cluster, topic, broker).await?.unwrap_or_default();
@@ -165,7 +168,7 @@ pub async fn message_group_queue_counts(
     Ok(counts)
 }
 
-/// The same as [`queues`] of all topics, with one request for each broker.
+/// Like [`queues`], but for all topics, with one request per broker.
 pub async fn queues_of_all(cluster: &Cluster) -> Result<HashMap<String, Vec<Queue>>, CallError> {
     let mut all = HashMap::<String, Vec<Queue>>::new();
     for broker in cluster.brokers().await? {
@@ -181,7 +184,8 @@ pub async fn queues_of_all(cluster: &Cluster) -> Result<HashMap<String, Vec<Queu
     Ok(all)
 }
 
-/// Makes a topic like the one at `from`, with as many queues; returns them.
+/// Creates `topic` in `to` with the type and the queue count that it has in `from`, and returns the
+/// new queues.
 pub async fn make_topic(
     from: &Cluster,
     to: &Cluster,
@@ -191,28 +195,30 @@ pub async fn make_topic(
     let settings = settings_at(from, topic, &sources[0].broker).await?.unwrap_or_default();
     if settings.attributes.contains_key(TYPE) {
         let text = format!(
-            "topic {topic} is missing in one cluster: create it there with --type priority --queues {}",
+            "topic {topic} is missing in one cluster: create it there with --type priority \
+             --queues {}",
             sources.len()
         );
         return Err(CallError::Impossible(text));
     }
     create_topic(from, to, topic, sources).await?;
     for _ in 0..50 {
-        // Other nodes than the leader know it a moment later.
+        // Followers apply the creation slightly later than the leader.
         let queues = queues(to, topic).await?;
         if queues.len() >= sources.len() {
             return Ok(queues);
         }
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
-    Err(CallError::Impossible(format!("topic {topic} was created, and not all brokers know it")))
+    Err(CallError::Impossible(format!("topic {topic} was created, but not all brokers have it yet")))
 }
 
-/// What identifies a topic in one broker group of a RaftMQ.
+/// The identity of a topic in one RaftMQ broker group.
 pub struct TopicIds {
-    /// Changes when the topic is recreated, and when the group is recovered or restored: then offsets may be used again.
+    /// The topic's id. It changes when the topic is recreated or the broker group is recovered or
+    /// restored, because offsets may then be reused.
     pub topic: String,
-    /// Stands for the cluster and the name of the broker group, and never changes.
+    /// A stable id derived from the cluster and the broker group's name.
     pub site: String,
 }
 
@@ -222,7 +228,7 @@ pub async fn topic_ids(
     broker: &str,
 ) -> Result<TopicIds, CallError> {
     let settings = settings_at(cluster, topic, broker).await?.ok_or_else(|| {
-        CallError::NotFound(format!("topic {topic} does not exist any more at broker {broker}"))
+        CallError::NotFound(format!("topic {topic} no longer exists on broker {broker}"))
     })?;
     let attribute = |name: &str| settings.attributes.get(name).cloned();
     let text = match (attribute("raftmq.id"), attribute("raftmq.site")) {
@@ -231,13 +237,13 @@ pub async fn topic_ids(
             format!("broker {broker} has not joined its cluster yet: check its `name_servers`")
         }
         (None, _) => {
-            format!("broker {broker} is no RaftMQ: `raftmq migrate` copies from and to it")
+            format!("broker {broker} is not a RaftMQ broker: use `raftmq migrate` instead")
         }
     };
     Err(CallError::Impossible(text))
 }
 
-/// `None`: the broker does not have the topic.
+/// Returns a topic's settings on one broker, or `None` if the broker does not have the topic.
 async fn settings_at(
     cluster: &Cluster,
     topic: &str,
@@ -258,7 +264,7 @@ async fn create_topic(
 ) -> Result<(), CallError> {
     let settings = match settings_at(from, topic, &sources[0].broker).await {
         Ok(settings) => settings.unwrap_or_default(),
-        // Older than 5.0: topics have no attributes.
+        // RocketMQ before 5.0 rejects the request, and its topics have no attributes.
         Err(CallError::Refused { .. }) => TopicSettings::default(),
         Err(error) => return Err(error),
     };
@@ -288,22 +294,23 @@ async fn create_topic(
     Ok(())
 }
 
-/// How many queues a group of RaftMQ's nodes makes for a topic that needs `count`. It has several broker names, and can
-/// divide any number among them. A topic of type FIFO is in one group only.
+/// Returns how many queues each RaftMQ broker group creates for a topic that needs `count` in
+/// total. A broker group can divide any number of queues among its broker names. A FIFO topic lives
+/// in a single broker group.
 fn queues_of_broker_group(count: usize, brokers: usize, is_fifo: bool) -> usize {
     let names = BROKER_NAMES as usize;
     (count * names).div_ceil(if is_fifo { names } else { brokers.max(1) })
 }
 
-/// `None`: some broker does not have the topic. Name servers also have routes of topics that come into being when they are
-/// first used.
+/// Returns a topic's queues, or `None` if any broker in its route lacks the topic. The route alone
+/// is not proof, because name servers also return routes for topics that would be auto-created.
 async fn existing_queues(cluster: &Cluster, topic: &str) -> Result<Option<Vec<Queue>>, CallError> {
     let Some(queues) = cluster.queues(topic).await? else { return Ok(None) };
     let brokers: BTreeSet<&str> = queues.iter().map(|queue| queue.broker.as_str()).collect();
     for broker in brokers {
         match settings_at(cluster, topic, broker).await {
             Ok(None) => return Ok(None),
-            // Those older than 5.0 refuse the question.
+            // RocketMQ before 5.0 rejects the request.
             Ok(Some(_)) | Err(CallError::Refused { .. }) => (),
             Err(error) => return Err(error),
         }
@@ -311,7 +318,8 @@ async fn existing_queues(cluster: &Cluster, topic: &str) -> Result<Option<Vec<Qu
     Ok(Some(queues))
 }
 
-/// Name servers, and other nodes than the leader, hear of a new topic a little later.
+/// Waits until a new topic is visible. Name servers and followers learn about it slightly later
+/// than the leader.
 async fn created(cluster: &Cluster, topic: &str) -> Result<Vec<Queue>, CallError> {
     for _ in 0..100 {
         if let Some(queues) = existing_queues(cluster, topic).await? {
@@ -319,10 +327,10 @@ async fn created(cluster: &Cluster, topic: &str) -> Result<Vec<Queue>, CallError
         }
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
-    Err(CallError::Impossible(format!("topic {topic} was created, and not all brokers know it")))
+    Err(CallError::Impossible(format!("topic {topic} was created, but not all brokers have it yet")))
 }
 
-/// Makes the group with which messages are read and written.
+/// Creates the consumer group that the migration uses to read and write messages.
 pub async fn create_own_group(cluster: &Cluster) -> Result<(), CallError> {
     for broker in cluster.brokers().await? {
         if !groups_at(cluster, &broker).await?.contains_key(names::TOOLS_GROUP) {
@@ -332,8 +340,9 @@ pub async fn create_own_group(cluster: &Cluster) -> Result<(), CallError> {
     Ok(())
 }
 
-/// Creates each group at the brokers that lack it. An earlier attempt may have reached only some of them, and the group
-/// would never get the messages of the others. If a group is refused, the others are still copied.
+/// Creates each consumer group on the target brokers that lack it. An earlier attempt may have
+/// reached only some brokers, and the group would never receive messages from the rest. A rejected
+/// group does not stop the others from being copied.
 pub async fn copy_groups(from: &Cluster, to: &Cluster) -> Result<(), CallError> {
     let groups = groups_of_applications(from).await?;
     let mut known = Vec::new();
@@ -342,12 +351,13 @@ pub async fn copy_groups(from: &Cluster, to: &Cluster) -> Result<(), CallError> 
     }
     for (there, broker) in &known {
         for (name, settings) in groups.iter().filter(|(name, _)| !there.contains_key(*name)) {
-            // If another broker has the group, somebody may have changed its settings there.
+            // Prefer the settings on another target broker, because an operator may have changed
+            // them.
             let changed = known.iter().find_map(|(groups, _)| groups.get(name));
             match create_at(to, broker, changed.unwrap_or(settings)).await {
                 Err(error @ CallError::Refused { .. }) => {
-                    let next = "create it there with other settings: `raftmq group create`";
-                    tracing::warn!(consumer_group = name, %error, next, "could not copy a consumer group");
+                    let next = "create it in the target with other settings: `raftmq group create`";
+                    tracing::warn!(consumer_group = name, %error, next, "failed to copy a consumer group");
                 }
                 created => created?,
             }
@@ -368,7 +378,7 @@ async fn create_at(cluster: &Cluster, broker: &str, settings: &Value) -> Result<
     cluster.ask_broker(broker, create.with_body(settings.to_string())).await.map(drop)
 }
 
-/// Settings by name.
+/// Returns the settings of all application consumer groups, by group name.
 pub async fn groups_of_applications(
     cluster: &Cluster,
 ) -> Result<serde_json::Map<String, Value>, CallError> {
@@ -378,13 +388,13 @@ pub async fn groups_of_applications(
     }
     groups.retain(|name, _| !is_own_group(name));
     for settings in groups.values_mut().filter_map(Value::as_object_mut) {
-        // RaftMQ refuses to disable a group.
+        // RaftMQ rejects a request that disables a group.
         settings.remove("consumeEnable");
     }
     Ok(groups)
 }
 
-/// Whether it is a group of a server or tool, and not of an application.
+/// Returns whether a consumer group belongs to a server or a tool rather than an application.
 pub fn is_own_group(name: &str) -> bool {
     OWN_GROUP_BEGINNINGS.iter().any(|beginning| name.starts_with(beginning))
 }
@@ -417,7 +427,7 @@ mod tests {
             let [one, other] = ["endless", "usual"].map(|name| json!({ "groupName": name }));
             with_groups(request, json!({ "endless": one, "usual": other }))
         });
-        // An earlier attempt reached broker `a` only, and somebody has changed the group there.
+        // An earlier attempt reached only broker `a`, where an operator then changed the group.
         let changed = json!({ "groupName": "usual", "retryMaxTimes": 3 });
         let made = Arc::new(Mutex::new(Vec::new()));
         let (known, making) = (changed.clone(), made.clone());
@@ -440,7 +450,7 @@ mod tests {
 
     #[test]
     fn a_topic_has_a_queue_for_each_that_is_copied_to_it() {
-        // Two groups of nodes have six broker names.
+        // Two broker groups have six broker names.
         assert_eq!([3, 6].map(|brokers| queues_of_broker_group(8, brokers, false)), [8, 4]);
         assert_eq!([3, 6].map(|brokers| queues_of_broker_group(8, brokers, true)), [8, 8]);
     }

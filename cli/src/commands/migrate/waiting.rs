@@ -1,6 +1,6 @@
-//! What a RocketMQ holds back: messages that come into their topics later.
+//! Counts the delayed and half messages that a RocketMQ source has not yet put into their topics.
 //!
-//! Not here: the same of RaftMQ, which does not say it in this protocol.
+//! RaftMQ does not expose these counts through the remoting protocol.
 
 use std::collections::HashMap;
 
@@ -15,16 +15,17 @@ use serde::Serialize;
 use super::offsets;
 use super::queue::bound;
 
-/// Where RocketMQ keeps messages of transactions, and the group with which it looks whether they have ended.
+/// RocketMQ's topic for half messages, and the consumer group with which its broker checks them.
 const HALF_MESSAGES: &str = "RMQ_SYS_TRANS_HALF_TOPIC";
 const CHECKER: &str = "CID_RMQ_SYS_TRANS";
 
-/// Messages that are in no topic yet.
+/// The messages that will become visible in their topics later.
 #[derive(Default, Serialize)]
 pub struct Waiting {
-    /// Retries of consumer groups among them.
+    /// The number of delayed messages, including consumer retries.
     delayed: i64,
-    /// Those that have just ended count until the next look, which comes every 30 s.
+    /// The number of half messages. A finished transaction counts until the broker's next check,
+    /// which runs every 30 s.
     transactions: i64,
 }
 
@@ -33,7 +34,7 @@ struct Figures {
     table: HashMap<String, String>,
 }
 
-/// `None`: it is no RocketMQ.
+/// Counts the pending messages on all brokers. Returns `None` if the cluster is a RaftMQ cluster.
 pub async fn count(cluster: &Cluster) -> Result<Option<Waiting>, CallError> {
     let mut waiting = Waiting::default();
     for broker in cluster.brokers().await? {
@@ -51,17 +52,17 @@ pub async fn count(cluster: &Cluster) -> Result<Option<Waiting>, CallError> {
 
 pub fn text(waiting: &Waiting) -> String {
     let Waiting { delayed, transactions } = waiting;
-    format!("still to come: {delayed} delayed messages, {transactions} of transactions")
+    format!("pending at the source: {delayed} delayed messages, {transactions} half messages")
 }
 
 fn delayed(table: &HashMap<String, String>) -> i64 {
     let number = |text: &str| text.parse::<i64>().unwrap_or(0);
     let figures = table.iter().map(|(name, text)| match (name.as_str(), text.split_once(',')) {
-        // Of each level: which one is next, and where they end.
+        // For each delay level, the value is the next offset and the end offset.
         (name, Some((next, end))) if name.starts_with("scheduleMessageOffset_") => {
             number(end) - number(next)
         }
-        // With a time of their own: those in order of time, and those that are to be put there.
+        // Timer messages: the ones in the timer wheel, and the ones waiting to enter it.
         ("timerCongestNum" | "timerOffsetBehind", None) => number(text),
         _ => 0,
     });

@@ -1,4 +1,5 @@
-//! Brings consumer groups to the same message in the cluster where they do not consume.
+//! Copies each consumer group's offsets from the cluster where it is active to the cluster where it
+//! is idle.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -16,24 +17,24 @@ use serde::Deserialize;
 use super::Topic;
 use crate::commands::migrate::retries;
 
-/// Groups that are looked at at once.
+/// The number of consumer groups that are processed concurrently.
 const AT_ONCE_MAX: usize = 16;
 
-/// How far a group is in a cluster.
+/// A consumer group's progress in one cluster.
 #[derive(Default)]
 struct Progress {
-    /// Whether it got messages in the last minute or two.
+    /// Whether the group has received messages in the last one to two minutes.
     is_active: bool,
-    /// By topic and queue: where the group resumes, and where the queue ends.
+    /// The consumer offset and the end offset, by topic and queue.
     offsets: BTreeMap<(String, Queue), (i64, i64)>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Stats {
-    /// Messages a second.
+    /// The consumption rate, in messages per second.
     consume_tps: f64,
-    /// Each queue, and after it how far the group is there.
+    /// Alternating entries: a queue, then the group's offsets in that queue.
     offset_table: Vec<Entry>,
 }
 
@@ -47,8 +48,9 @@ struct Entry {
     broker_offset: i64,
 }
 
-/// Copies the offsets of each group from the cluster where it got messages lately to the one where it got none. A group
-/// that got some in both is left alone: it is just moving, or lives in both.
+/// Copies each group's offsets from the cluster where it recently received messages to the cluster
+/// where it did not. A group that is active in both keeps its offsets, because it is either moving
+/// or runs in both.
 pub async fn copy_all(
     clusters: &[Arc<Cluster>; 2],
     groups: &BTreeSet<String>,
@@ -61,7 +63,8 @@ pub async fn copy_all(
     copies.collect::<Vec<_>>().await.into_iter().collect()
 }
 
-/// Continues with the next queue after an error: a broker that is down delays only its own queues. Returns the first error.
+/// Copies one group's offsets and returns the first error. It continues after an error, so a broker
+/// that is down delays only its own queues.
 async fn copy(
     clusters: &[Arc<Cluster>; 2],
     brokers: &[Vec<String>; 2],
@@ -80,13 +83,13 @@ async fn copy(
             let Some(pair) = pairs.find(|pair| pair.queues[way] == *queue) else { continue };
             let place = (topic.clone(), pair.queues[1 - way].clone());
             let now = there.offsets.get(&place).map(|(offset, _)| *offset);
-            // It has never consumed the topic there.
+            // The group has never consumed this queue in the other cluster.
             let is_missing = now.is_none() && pair.is_copied(way, *offset);
             if lives_here || is_missing {
                 outcome = outcome.and(pair.bring(way, group, *offset, now).await);
             }
         }
-        // What classic consumers are to try again moves with them.
+        // The retry messages of remoting consumers move with the group.
         let retries = names::retry_topic(group);
         let mut waiting = here.offsets.iter().filter(|((topic, _), _)| *topic == retries);
         let waits = waiting.any(|(_, (offset, end))| offset < end);
@@ -123,7 +126,8 @@ async fn progress(
     Ok(progress)
 }
 
-/// Makes JSON of a table whose keys are objects: a list, with each key before its value.
+/// Converts RocketMQ's offset table, whose keys are objects, into valid JSON: a list of alternating
+/// keys and values.
 fn to_json(text: &str) -> String {
     let list = text.replacen("\"offsetTable\":{", "\"offsetTable\":[", 1).replace("}:{", "},{");
     format!("{}]}}", list.strip_suffix("}}").unwrap_or(&list))

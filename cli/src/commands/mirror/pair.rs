@@ -1,8 +1,10 @@
-//! One queue in both clusters: what comes into it in one is copied to the other, and never back.
+//! Mirrors one queue between two clusters. A message sent to either side is copied to the other
+//! side, and never copied back.
 //!
-//! Each direction stores its progress in its source cluster, as the offset of a consumer group that the two clusters
-//! have for this. So their metrics tell how far the mirror is behind. A pair is known when that group has an offset in both
-//! clusters, even if it is 0. The mirror commits both offsets before it copies the first message.
+//! Each direction stores its progress in its source cluster, as the offset of a dedicated consumer
+//! group, so the clusters' lag metrics show how far the mirror is behind. A pair is initialized
+//! when that group has an offset in both clusters, even if it is 0. The mirror commits both offsets
+//! before it copies the first message.
 
 use std::convert::Infallible;
 use std::ops::Range;
@@ -30,36 +32,37 @@ use crate::quantity;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// How far the copy from one cluster to the other is.
+/// The progress of one mirroring direction.
 #[derive(Serialize)]
 pub struct Lag {
-    /// Messages copied since this command began.
+    /// The number of messages copied since this command started.
     pub copied: u64,
-    /// Messages that are still to be copied; none while that is not known.
+    /// The number of messages still to be copied, or `None` if unknown.
     pub lag_messages: Option<u64>,
-    /// Age of the oldest of them.
+    /// The age of the oldest message that is still to be copied.
     pub lag_seconds: u64,
-    /// Messages that were deleted before they could be copied.
+    /// The number of messages that were deleted before they could be copied.
     pub missed: u64,
 }
 
-/// What is copied from one of the clusters.
+/// The state of the copy from one cluster to the other.
 #[derive(Default)]
 struct Way {
     copied: u64,
     missed: u64,
-    /// All messages before it are in the other cluster, too.
+    /// The source offset below which every message also exists in the other cluster.
     next: i64,
-    /// Where the queue ended when it was read last; `None`: not yet.
+    /// The end offset of the source queue at the last pull, or `None` if unknown.
     end: Option<i64>,
-    /// When the oldest message that is to be copied was stored, in milliseconds since 1970.
+    /// The store time of the oldest message still to be copied, as Unix time in milliseconds.
     oldest_ms: Option<i64>,
-    /// Offset in the other cluster after the last message that came from there.
+    /// The offset, in the other cluster, that follows the last message mirrored from there.
     returned: i64,
     stretches: Stretches,
 }
 
-/// Clusters are 0 and 1, and so are the ways that lead from them.
+/// One queue in both clusters. The arrays are indexed by side (0 or 1), and direction `n` copies
+/// from cluster `n`.
 pub struct Pair {
     clusters: [Arc<Cluster>; 2],
     topic: String,
@@ -90,13 +93,15 @@ impl Pair {
         }
     }
 
-    /// Whether the messages of cluster `way` before `offset` are in the other one.
+    /// Returns whether every message below `offset` in cluster `way` also exists in the other
+    /// cluster.
     pub fn is_copied(&self, way: usize, offset: i64) -> bool {
         let way = self.ways[way].lock();
         way.end.is_some() && offset <= way.next
     }
 
-    /// Copies in both directions until it is dropped, or the topic is deleted in one of the clusters.
+    /// Copies in both directions until the future is dropped or the topic is deleted in either
+    /// cluster.
     pub async fn run(self: Arc<Self>) {
         loop {
             let Err(error) = self.copy_both().await;
@@ -120,7 +125,8 @@ impl Pair {
         }
     }
 
-    /// Finds where both directions resume. Returns the group that notes it, and what copies on each way.
+    /// Finds the resume position of both directions. Returns the consumer group that stores the
+    /// progress, and the copier of each direction.
     async fn begin(&self) -> Result<(String, [QueueCopy; 2]), CallError> {
         let id = |at: usize| {
             settings::topic_ids(&self.clusters[at], &self.topic, &self.queues[at].broker)
@@ -132,7 +138,8 @@ impl Pair {
         let ranges = [one, other];
         let (one, other) = tokio::try_join!(self.noted(0, &group), self.noted(1, &group))?;
         let order = if one.is_some() { [0_usize, 1] } else { [1, 0] };
-        // A recreated queue has no offsets. Nothing was copied from or to a queue that never had a message.
+        // Ignore stored offsets if either queue has never had a message: it was recreated, or
+        // nothing has been copied yet.
         let noted = one.zip(other).map(|(one, other)| [one, other]);
         let noted = noted.filter(|_| ranges.iter().all(|range| range.end > 0));
         let is_new = noted.is_none() && ranges.iter().any(Range::is_empty);
@@ -143,16 +150,18 @@ impl Pair {
         let copied = [one, other];
         for way in [0, 1] {
             let Range { start, end } = ranges[way];
-            // Unless the queue begins with copies, all that it has would be copied, perhaps once more.
+            // Unless the queue starts with copies, all its messages would be copied, possibly for a
+            // second time.
             if noted.is_none()
                 && !is_new
                 && copied[way].is_none()
                 && copies[1 - way].copied_until(&(start..start + 1)).await?.is_none()
             {
                 return Err(CallError::Impossible(format!(
-                    "queue {} of broker {} has messages in both clusters, and the mirror has no record of which are \
-                     copies. Each cluster may have the only copy of some. Stop the producers of topic {} in one cluster \
-                     and let its consumers read it to the end there; only then delete it there, and the mirror refills it",
+                    "queue {} of broker {} has messages in both clusters, and the mirror has no \
+                     record of which are copies. Each cluster may have the only copy of some. Stop \
+                     the producers of topic {} in one cluster and let its consumers read it to the \
+                     end there; only then delete it there, and the mirror refills it",
                     self.queues[0].id, self.queues[0].broker, self.topic
                 )));
             }
@@ -169,7 +178,8 @@ impl Pair {
             }
         }
         if noted.is_none() {
-            // An outdated offset is replaced first. Otherwise a crash in between would leave it in a known pair.
+            // Overwrite a stale offset first. Otherwise a crash between the two commits would leave
+            // it in a pair that appears initialized.
             for way in order {
                 let next = self.ways[way].lock().next;
                 let (cluster, queue) = (&self.clusters[way], &self.queues[way]);
@@ -192,7 +202,8 @@ impl Pair {
         Ok(start..bound(cluster, &self.topic, queue, codes::GET_MAX_OFFSET).await?)
     }
 
-    /// Up to where the queue is in the other cluster, if it was noted. Makes the group that notes it.
+    /// Returns the mirror's committed offset in cluster `at`, if any. Creates the consumer group if
+    /// it is missing.
     async fn noted(&self, at: usize, group: &str) -> Result<Option<i64>, CallError> {
         let cluster = &self.clusters[at];
         match offsets::committed(cluster, &self.topic, group, &self.queues[at]).await {
@@ -216,7 +227,7 @@ impl Pair {
             let (answer, mut records) = copy.pull_for(group, from).await?;
             let after = next_offset(&answer, &records).unwrap_or(from);
             if after < from {
-                let text = format!("a queue of topic {} is shorter than it was", self.topic);
+                let text = format!("a queue of topic {} has been truncated", self.topic);
                 return Err(CallError::Impossible(text));
             }
             let missed = if answer.code == codes::PULL_OFFSET_MOVED { after - from } else { 0 };
@@ -225,7 +236,8 @@ impl Pair {
             for part in returned.chunk_by(|one, next| one.is_some() == next.is_some()) {
                 let (messages, later) = rest.split_at(part.len());
                 rest = later;
-                // What came from the other cluster is there.
+                // Messages that came from the other cluster already exist there, so only the rest
+                // are sent.
                 let places = match part.iter().copied().collect::<Option<Vec<_>>>() {
                     Some(places) => places,
                     None => {
@@ -249,8 +261,8 @@ impl Pair {
         }
     }
 
-    /// Returns for each message where it is in the other cluster, if it came from there. Drops those of which that is
-    /// known already.
+    /// Removes already mirrored messages from `records`. For each remaining message, returns its
+    /// offset in the other cluster if it came from there.
     fn read(
         &self,
         way: usize,
@@ -263,8 +275,9 @@ impl Pair {
         known.end = answer.number("maxOffset").or(known.end);
         known.oldest_ms = records.first().map(|oldest| oldest.stored_ms).or(known.oldest_ms);
         let returned = records.iter().map(|record| {
-            // Copies come in the order of their originals. What is older was sent again by an application, with all
-            // properties: it is another message.
+            // Copies arrive in the order of their originals. A marker with an older offset means
+            // that an application resent the message with all its properties, so it is a new
+            // message.
             let place = back.origin(record).filter(|place| *place >= known.returned)?;
             known.returned = place + 1;
             Some(place)
@@ -272,12 +285,12 @@ impl Pair {
         returned.collect()
     }
 
-    /// The copies of these messages have these offsets.
+    /// Records that `messages` were copied to the offsets `places` in the other cluster.
     fn sent(&self, way: usize, messages: &[Record], places: &[i64]) {
         self.ways[way].lock().copied += messages.len() as u64;
         let mut back = self.ways[1 - way].lock();
         for (message, place) in messages.iter().zip(places) {
-            // The way back need not read it to know that it is here.
+            // Advance the reverse direction, which then does not need to read the copy.
             if back.next == *place {
                 back.next += 1;
                 back.returned = message.queue_offset + 1;
@@ -286,24 +299,27 @@ impl Pair {
         }
     }
 
-    /// Finds out again how far both queues hold the same, when producers have sent to both.
+    /// Adds a new offset mapping if producers have sent to both queues and the mappings no longer
+    /// reach the copied position.
     pub async fn compare(&self) {
         for way in [0, 1] {
-            // All before it is in this queue, which ends at `end` or later.
+            // Every message of the other queue below `known` is in this queue, below its current
+            // end.
             let known = self.ways[1 - way].lock().next;
             if self.ways[way].lock().stretches.reach(known) {
                 continue;
             }
             let (cluster, queue) = (&self.clusters[way], &self.queues[way]);
             let end = bound(cluster, &self.topic, queue, codes::GET_MAX_OFFSET).await;
-            // The copy itself reports such errors.
+            // Ignore errors here, because the copy task reports them.
             if let Ok(end) = end {
                 self.ways[way].lock().stretches.begin(end, known);
             }
         }
     }
 
-    /// Brings a group that resumes at `offset` in cluster `way` to the same message in the other one, where it is at `now`.
+    /// Translates a group's `offset` in cluster `way` and commits it in the other cluster, where
+    /// the group's current offset is `now`.
     pub async fn bring(
         &self,
         way: usize,
@@ -315,14 +331,14 @@ impl Pair {
         let to = match (translated, now) {
             (Some(to), _) => to,
             (None, None) => 0,
-            // It has been brought further before this command began.
+            // The offset predates this run's mappings, so keep the offset that was copied earlier.
             (None, Some(_)) => return Ok(()),
         };
         if now == Some(to) {
             return Ok(());
         }
         let (cluster, queue) = (&self.clusters[1 - way], &self.queues[1 - way]);
-        // Older messages are gone there.
+        // Clamp the offset, because retention may have deleted older messages in the target.
         let to = to.max(bound(cluster, &self.topic, queue, codes::GET_MIN_OFFSET).await?);
         match now == Some(to) {
             true => Ok(()),
@@ -331,10 +347,12 @@ impl Pair {
     }
 }
 
-/// The consumer group that records how far the copies between two broker groups are.
+/// Returns the name of the consumer group that stores the mirror's progress between two broker
+/// groups.
 ///
-/// Its name survives the recovery of a site, and its offsets there go back together with the queues. So the mirror continues
-/// from them. It does not trust the marks of older copies, whose offsets the recovered site may have given to new messages.
+/// The name survives the recovery of a site, and the group's offsets there roll back together with
+/// the queues, so the mirror resumes from them. It does not trust the markers of older copies,
+/// because the recovered site may have reused their offsets for new messages.
 fn group_name(one: &TopicIds, other: &TopicIds) -> Result<String, CallError> {
     if one.topic.split('.').next() == other.topic.split('.').next() {
         return Err(CallError::Impossible("both addresses lead to the same cluster".to_owned()));
@@ -349,7 +367,7 @@ mod tests {
     use super::*;
     use crate::commands::migrate::fake::cluster;
 
-    /// Operators who switch clusters at a wrong `0 left` would lose messages.
+    /// A false `0 left` would make operators switch clusters too early and lose messages.
     #[tokio::test]
     async fn the_lag_is_unknown_while_a_queue_cannot_be_copied() {
         let busy = |request: &Frame| request.refusal(codes::SYSTEM_ERROR, String::new());

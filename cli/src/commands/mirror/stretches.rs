@@ -1,27 +1,29 @@
-//! Where a consumer group resumes in the other cluster.
+//! Translates consumer offsets between two mirrored queues.
 //!
-//! Two queues that mirror each other hold the same messages, but not always in the same order: while producers send to
-//! both, each has its own messages first. So an offset is translated only as far as everything before it is consumed.
+//! The queues contain the same messages, but not always in the same order: while producers send to
+//! both, each queue has its local messages first. An offset is therefore translated conservatively,
+//! to a target offset before which the group has consumed every message.
 
 use std::cmp::Ordering;
 
-/// When there are more, every second one is forgotten: groups that are far behind get more messages again.
+/// The maximum number of mappings. Beyond it, every second one is dropped, so groups that lag far
+/// behind receive more duplicates.
 const STRETCHES_MAX: usize = 512;
 
-/// For each `n` up to `count`: a group that has consumed the source before `source + n` has also consumed the target
-/// before `target + n`.
+/// A mapping between two offset ranges. For each `n` up to `count`, a group that has consumed the
+/// source below `source + n` has also consumed the target below `target + n`.
 struct Stretch {
     source: i64,
     target: i64,
     count: i64,
 }
 
-/// In the order of both queues.
+/// The offset mappings of one direction, in ascending order of both offsets.
 #[derive(Default)]
 pub struct Stretches(Vec<Stretch>);
 
 impl Stretches {
-    /// All that the target has before `target` is in the source before `source`.
+    /// Records that every target message below `target` is in the source below `source`.
     pub fn begin(&mut self, source: i64, target: i64) {
         if !self.reach(target) {
             let known = self.0.last().map_or(source, |last| last.source + last.count);
@@ -29,17 +31,17 @@ impl Stretches {
         }
     }
 
-    /// Whether the stretches extend to `target`.
+    /// Returns whether the mappings extend to the target offset `target`.
     pub fn reach(&self, target: i64) -> bool {
         self.0.last().is_some_and(|last| last.target + last.count >= target)
     }
 
-    /// The message at `source` is the one at `target`.
+    /// Records that the message at the source offset `source` is at `target` in the target queue.
     pub fn add(&mut self, source: i64, target: i64) {
         let Some(last) = self.0.last_mut() else { return };
         let end = last.source + last.count;
         if target != last.target + last.count {
-            // The source may not have yet what lies between them.
+            // The source may not have received the target messages in the gap yet.
             return;
         }
         match source.cmp(&end) {
@@ -50,8 +52,8 @@ impl Stretches {
         }
     }
 
-    /// Where a group resumes in the target if it resumes at `offset` in the source. `None`: it is further behind than what
-    /// is known.
+    /// Translates a source offset into a target offset. Returns `None` if `offset` precedes all
+    /// mappings.
     pub fn translate(&self, offset: i64) -> Option<i64> {
         let stretch = self.0.iter().rev().find(|stretch| stretch.source <= offset)?;
         Some(stretch.target + (offset - stretch.source).min(stretch.count))
@@ -77,13 +79,13 @@ mod tests {
     fn no_group_passes_over_what_it_has_not_consumed() {
         let mut stretches = Stretches::default();
         assert_eq!(stretches.translate(5), None);
-        // The first messages had been deleted when the target was made.
+        // The first five messages were already deleted when the target was created.
         stretches.begin(5, 0);
         (5..8).for_each(|source| stretches.add(source, source - 5));
         let translated = [4, 5, 7, 8, 9].map(|offset| stretches.translate(offset));
         assert_eq!(translated, [None, Some(0), Some(2), Some(3), Some(3)]);
 
-        // A producer has sent to the target, at offset 3. Its message comes into the source at 9.
+        // A producer sends to the target at offset 3. That message reaches the source at offset 9.
         stretches.add(8, 4);
         assert_eq!(stretches.translate(9), Some(3));
         stretches.add(9, 3);
@@ -92,7 +94,7 @@ mod tests {
         stretches.add(10, 5);
         assert_eq!((stretches.translate(9), stretches.translate(11)), (Some(3), Some(6)));
 
-        // When it is known again, the copy is still behind.
+        // A new mapping is recorded while the copier is still behind it.
         stretches.begin(20, 9);
         stretches.add(15, 9);
         assert_eq!((stretches.translate(19), stretches.translate(20)), (Some(6), Some(10)));

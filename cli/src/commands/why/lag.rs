@@ -1,4 +1,4 @@
-//! Why a consumer group is behind.
+//! `raftmq why lag`: diagnoses why a consumer group is lagging.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,31 +15,31 @@ use crate::commands::cluster;
 use crate::commands::group::LagView;
 use crate::output;
 
-/// A message in flight that is no older says nothing about its consumer.
+/// In-flight messages younger than this are not a sign of a slow consumer.
 const RECENT_MS: u64 = 5_000;
-/// Messages that were deleted before a group consumed them are reported as the cause for this long.
+/// The time for which messages that expired before they were consumed are reported as the cause.
 const EXPIRED_LATELY_MS: u64 = 3_600_000;
 
-/// A consumer group, looked at twice.
+/// Two samples of a consumer group's progress.
 #[derive(Debug, Default)]
 pub struct Figures {
-    /// A broker group that nobody leads. If there is one, the rest is not known.
+    /// A broker group without a leader. If this is set, the other fields have default values.
     pub leaderless: Option<ClusterStatusResponse>,
-    /// Where it is behind. Empty: there is only one.
+    /// The broker group in which the lag is largest, or empty if the cluster has only one.
     pub broker_group: String,
     pub before: DescribeGroupResponse,
     pub after: DescribeGroupResponse,
     pub apart: Duration,
 }
 
-/// What changed from one look to the other, by the second.
+/// Message rates between the two samples, per second.
 struct Rates {
     come: f64,
     consumed: f64,
 }
 
 impl Rates {
-    /// Of the queues that are meant.
+    /// Computes the rates over the queues that match `is_meant`.
     fn of(figures: &Figures, is_meant: impl Fn(&QueueProgress) -> bool) -> Self {
         let meant = |described: &DescribeGroupResponse| -> Vec<QueueProgress> {
             described.progress.iter().filter(|queue| is_meant(queue)).cloned().collect()
@@ -48,7 +48,7 @@ impl Rates {
         let end = |queue: &QueueProgress| ((queue.topic.clone(), queue.queue_id), queue.max_offset);
         let ends: BTreeMap<_, _> = before.iter().map(end).collect();
         let come = after.iter().map(end).map(|(place, end)| {
-            // One of which it has just begun to receive.
+            // A queue that is absent from the first sample contributes no arrivals.
             end.saturating_sub(ends.get(&place).copied().unwrap_or(end))
         });
         let come = come.sum::<u64>();
@@ -59,7 +59,8 @@ impl Rates {
     }
 }
 
-/// Whether a running client reads positions of queues: the broker learns how far it is, not which messages it has.
+/// Returns whether a live client consumes by offset. The broker then knows the committed offsets,
+/// but not which messages are in flight.
 pub fn is_classic(described: &DescribeGroupResponse) -> bool {
     let is_one = |client: &GroupClient| matches!(&*client.client_type, "CLASSIC" | "PULL_CONSUMER");
     described.clients.iter().any(|client| client.alive && is_one(client))
@@ -70,11 +71,11 @@ pub fn judge(figures: &Figures) -> Cause {
         let (count, all) = (cluster::statuses(broker_group).count(), broker_group.members.len());
         return Cause {
             cause: format!(
-                "messages are not handed out: {}",
+                "messages are not delivered: {}",
                 cluster::without_leader(broker_group)
             ),
             next: "raftmq cluster status".to_owned(),
-            figures: vec![format!("{count} of {all} nodes answer")],
+            figures: vec![format!("{count} of {all} nodes are reachable")],
         };
     }
     let lag = LagView::of(&figures.after.progress);
@@ -95,7 +96,10 @@ pub fn judge(figures: &Figures) -> Cause {
     }));
     told.extend(filters(&figures.after));
     told.extend(figures.after.expired.iter().map(|ExpiredMessages { topic, count, .. }| {
-        format!("{count} messages of {topic} were deleted before it consumed them, since the leader was elected")
+        format!(
+            "{count} messages of {topic} were deleted before the group consumed them (counted \
+             since the last leader election)"
+        )
     }));
     Cause { cause, next, figures: told }
 }
@@ -110,7 +114,7 @@ fn find(figures: &Figures, lag: LagView, rates: &Rates) -> (String, String) {
         "" => String::new(),
         name => format!(" --broker-group {}", quoted(name)),
     };
-    // Shows the message that has waited longest in such a queue.
+    // Builds the command that shows the oldest unconsumed message in the matching queues.
     let peek = |is_meant: fn(&QueueProgress) -> bool| {
         let queues = described.progress.iter().filter(|queue| is_meant(queue));
         let Some(queue) = queues.max_by_key(|queue| queue.lag_ms) else { return describe.clone() };
@@ -128,18 +132,20 @@ fn find(figures: &Figures, lag: LagView, rates: &Rates) -> (String, String) {
     }
     if described.progress.is_empty() {
         let cause = format!(
-            "consumers of {name} are running, but have received nothing yet: check to which topic they subscribe"
+            "consumers of {name} are running, but have received nothing yet: check which topic \
+             they subscribe to"
         );
         return (cause, "raftmq topic list".to_owned());
     }
-    // What was sent a moment ago is on its way. Of lite topics the age is not known.
+    // Recently sent messages that are in flight are not a backlog. For lite topics the age is
+    // unknown (0).
     let is_recent = lag.ready_count == 0 && (1..RECENT_MS).contains(&lag.lag_ms);
     if lag.lag_count == 0 || is_recent {
         let expired = described.expired.iter().filter(|it| it.last_ms_ago < EXPIRED_LATELY_MS);
         if let Some(ExpiredMessages { topic, count, .. }) = expired.max_by_key(|it| it.count) {
             let cause = format!(
-                "{name} is not behind, but {count} messages of {topic} were deleted before it consumed them: they were \
-                 older than the topic keeps them, or the disk was full"
+                "{name} is not behind, but {count} messages of {topic} were deleted before it \
+                 consumed them: they exceeded the topic's retention time, or the disk was full"
             );
             return (cause, format!("raftmq topic describe {}", quoted(topic)));
         }
@@ -150,13 +156,13 @@ fn find(figures: &Figures, lag: LagView, rates: &Rates) -> (String, String) {
         return (format!("{name} is not behind{skipped}"), describe);
     }
     if !described.refused.is_empty() {
-        let cause = format!("messages are not handed out: {}", described.refused);
+        let cause = format!("messages are not delivered: {}", described.refused);
         return (cause, "raftmq cluster status".to_owned());
     }
     let limit = group.receive_rate_max;
     if limit > 0 && rates.consumed >= 0.8 * f64::from(limit) {
         return (
-            format!("{name} may receive {limit} messages a second, and does"),
+            format!("{name} has reached its receive rate limit of {limit} messages/s"),
             format!(
                 "raftmq group update {} --receive-rate {}",
                 quoted(name),
@@ -164,12 +170,13 @@ fn find(figures: &Figures, lag: LagView, rates: &Rates) -> (String, String) {
             ),
         );
     }
-    // Messages of one message group wait for each other in a FIFO group, and in lite topics.
+    // In FIFO consumer groups and lite topics, messages are deferred to preserve order. Elsewhere,
+    // only a filter mismatch defers them.
     let in_order = group.fifo || described.progress.iter().any(|queue| queue.lite_topic_count > 0);
     if !in_order && lag.held_count * 2 >= lag.lag_count {
         let cause = format!(
-            "{} messages wait for consumers with another filter: start one for each filter of the group, or give \
-             all consumers the same",
+            "{} messages wait for consumers with another filter: start a consumer for each of the \
+             group's filters, or give all consumers the same filter",
             lag.held_count
         );
         return (cause, describe);
@@ -177,14 +184,14 @@ fn find(figures: &Figures, lag: LagView, rates: &Rates) -> (String, String) {
     if lag.retry_count > 0 && lag.retry_count * 2 >= lag.inflight_count {
         return (
             format!(
-                "{} of {} messages in flight were handed out before: consumers fail at them, or take \
-                 longer than their invisible time",
+                "{} of {} messages in flight are redeliveries: consumers fail to process them, or \
+                 take longer than the invisible time",
                 lag.retry_count, lag.inflight_count
             ),
             peek(|queue| queue.retry_count > 0),
         );
     }
-    // The others take what they can get.
+    // With little ready backlog, the other consumers are keeping up.
     let others_idle = living > 1 && lag.ready_count <= lag.inflight_count;
     if others_idle
         && let Some((client, kept)) = holder(&described.clients)
@@ -192,8 +199,8 @@ fn find(figures: &Figures, lag: LagView, rates: &Rates) -> (String, String) {
     {
         return (
             format!(
-                "one slow consumer, {}, has {} of {kept} messages and does not acknowledge them: restart \
-                 it, and the others get them",
+                "one slow consumer, {}, has {} of {kept} messages and does not acknowledge them: \
+                 restart it, so that they are redelivered to the other consumers",
                 client.client_id, client.kept_count
             ),
             describe,
@@ -202,13 +209,15 @@ fn find(figures: &Figures, lag: LagView, rates: &Rates) -> (String, String) {
     if lag.held_count * 2 >= lag.lag_count {
         return (
             format!(
-                "{} messages wait behind an earlier one of their message group, which is not acknowledged",
+                "{} messages wait behind an earlier one in their message group, which is not \
+                 acknowledged",
                 lag.held_count
             ),
             peek(|queue| queue.held_count > 0),
         );
     }
-    // They may be quick in other topics; classic consumers, in other queues.
+    // Check the topic with the oldest message separately, because consumers may be fast in other
+    // topics. For offset-based consumers, check only that queue.
     let is_classic = is_classic(described);
     let oldest = described.progress.iter().max_by_key(|queue| queue.lag_ms);
     let stuck = oldest.filter(|oldest| {
@@ -223,8 +232,8 @@ fn find(figures: &Figures, lag: LagView, rates: &Rates) -> (String, String) {
         return match is_classic {
             true => (
                 format!(
-                    "consumers are running, but none gets on in queue {queue_id} of {topic}: they do not subscribe to \
-                     it, or one hangs at this message"
+                    "consumers are running, but none makes progress in queue {queue_id} of \
+                     {topic}: they do not subscribe to the topic, or one is stuck on a message"
                 ),
                 peek(|_| true),
             ),
@@ -234,7 +243,8 @@ fn find(figures: &Figures, lag: LagView, rates: &Rates) -> (String, String) {
     if rates.consumed == 0.0 {
         return (
             format!(
-                "its consumers have {} messages and acknowledge none: see what they wait for, and restart them",
+                "its consumers have {} messages and acknowledge none: find out what blocks them, \
+                 and restart them",
                 lag.inflight_count
             ),
             describe,
@@ -243,8 +253,8 @@ fn find(figures: &Figures, lag: LagView, rates: &Rates) -> (String, String) {
     if rates.consumed <= rates.come {
         return (
             format!(
-                "its consumers are too slow: {:.0} messages arrive per second, and they acknowledge {:.0}; \
-                 start more of them",
+                "its consumers are too slow: {:.0} messages arrive per second, and they \
+                 acknowledge {:.0}; start more consumers",
                 rates.come, rates.consumed
             ),
             describe,
@@ -252,19 +262,20 @@ fn find(figures: &Figures, lag: LagView, rates: &Rates) -> (String, String) {
     }
     let left = lag.lag_count as f64 / (rates.consumed - rates.come);
     let left = output::duration(Duration::from_secs_f64(left.min(1e9)));
-    (format!("{name} catches up: it needs about {left} more"), describe)
+    (format!("{name} is catching up: about {left} remaining"), describe)
 }
 
-/// Of the topics of which it does not want every message.
+/// Describes the filters of each topic from which the group does not receive every message.
 fn filters(described: &DescribeGroupResponse) -> impl Iterator<Item = String> {
     let filtered = described.filters.iter().filter(|topic| {
         !topic.expressions.is_empty() && topic.expressions.iter().all(|filter| filter != "*")
     });
     filtered
-        .map(|topic| format!("from {} it wants {}", topic.topic, topic.expressions.join(", and ")))
+        .map(|topic| format!("filters on {}: {}", topic.topic, topic.expressions.join(", and ")))
 }
 
-/// The push consumer that has most messages, and how many all have together.
+/// Returns the push consumer with the most in-flight messages, and the total across all push
+/// consumers.
 fn holder(clients: &[GroupClient]) -> Option<(&GroupClient, u64)> {
     let kept = clients.iter().map(|client| client.kept_count).sum::<u64>();
     let client = clients.iter().max_by_key(|client| client.kept_count)?;
@@ -278,7 +289,8 @@ mod tests {
 
     use super::*;
 
-    /// A queue with the given numbers of messages that are ready, in flight, in flight again, and held back.
+    /// Builds a queue with the given numbers of ready, in-flight, redelivered and deferred
+    /// messages.
     fn queue(max_offset: u64, [ready, inflight, retry, held]: [u64; 4]) -> QueueProgress {
         QueueProgress {
             topic: "orders".to_owned(),
@@ -297,7 +309,8 @@ mod tests {
         GroupClient { client_id: client_id.to_owned(), alive, kept_count, ..GroupClient::default() }
     }
 
-    /// Recorded from a group with two consumers, 2 s apart: 100 messages came, and 40 were consumed.
+    /// Returns samples recorded 2 s apart from a group with two consumers: 100 messages arrived,
+    /// and 40 were consumed.
     fn recorded() -> Figures {
         let described = |queue| DescribeGroupResponse {
             group: Some(ConsumerGroup { name: "readers".to_owned(), ..ConsumerGroup::default() }),
@@ -354,14 +367,14 @@ mod tests {
             group.progress = vec![queue(1100, [0, 2, 2, 0])];
             group.clients = vec![client("a", true, 0)];
         });
-        assert!(found.cause.starts_with("2 of 2 messages in flight were handed out before"));
+        assert!(found.cause.starts_with("2 of 2 messages in flight are redeliveries"));
         assert_eq!(found.next, "raftmq message peek orders --queue 0 --offset 700 --count 1");
-        // The only one that is in flight is not a sign of a slow consumer.
+        // A single in-flight message does not indicate a slow consumer.
         let found = after(|group| {
             group.progress = vec![queue(1100, [0, 1, 1, 0])];
             group.clients = vec![client("a", true, 1), client("b", true, 0)];
         });
-        assert!(found.cause.starts_with("1 of 1 messages in flight were handed out"), "{found:?}");
+        assert!(found.cause.starts_with("1 of 1 messages in flight are redeliveries"), "{found:?}");
         let held = |fifo| {
             after(|group| {
                 group.group.as_mut().unwrap().fifo = fifo;
@@ -401,7 +414,7 @@ mod tests {
 
         figures.after.clients[0].client_type = "CLASSIC".to_owned();
         let found = judge(&figures);
-        assert!(found.cause.contains("none gets on in queue 0 of old"), "{found:?}");
+        assert!(found.cause.contains("none makes progress in queue 0 of old"), "{found:?}");
         assert_eq!(found.next, "raftmq message peek old --queue 0 --offset 700 --count 1");
     }
 
@@ -415,7 +428,7 @@ mod tests {
             group.filters = vec![TopicFilters { topic, expressions }];
         });
         assert!(found.cause.contains("its filters do not match"), "{found:?}");
-        assert!(found.figures.contains(&"from orders it wants nobodys".to_owned()), "{found:?}");
+        assert!(found.figures.contains(&"filters on orders: nobodys".to_owned()), "{found:?}");
     }
 
     #[test]
@@ -444,7 +457,7 @@ mod tests {
     #[test]
     fn a_group_that_catches_up_needs_nothing() {
         let found = after(|group| group.progress = vec![queue(1100, [100, 32, 0, 0])]);
-        assert_eq!(found.cause, "readers catches up: it needs about 1.6 s more");
+        assert_eq!(found.cause, "readers is catching up: about 1.6 s remaining");
         let found = after(|group| group.progress = vec![queue(1100, [0; 4])]);
         assert_eq!(found.cause, "readers is not behind");
         let expired = |last_ms_ago| {

@@ -1,4 +1,4 @@
-//! Why messages cannot be sent to a topic.
+//! `raftmq why not-writable`: diagnoses why messages cannot be sent to a topic.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::Cause;
 use crate::commands::DEFAULT_ENDPOINT;
 use crate::commands::cluster;
 
-/// A topic, looked at twice.
+/// Two samples of a topic, with the status of its broker group and routes.
 #[derive(Debug)]
 pub struct Figures {
     pub topic: String,
@@ -24,34 +24,34 @@ pub struct Figures {
     pub before: Described,
     pub after: Described,
     pub apart: Duration,
-    /// Whether clients that connect to an address get a route to the topic.
+    /// The result of a route query for the topic at each endpoint.
     pub routes: Vec<(String, Result<(), CallError>)>,
-    /// `None`: no user was named, or none is needed.
+    /// The user from `--user`, or `None` if the flag is absent or authentication is disabled.
     pub sender: Option<Sender>,
 }
 
 impl Figures {
-    /// Whether there is a leader, and it lets only users send.
+    /// Returns whether a leader exists and requires authentication.
     pub fn requires_auth(&self) -> bool {
         let leader = cluster::leader(&self.broker_group);
         leader.and_then(|it| it.settings.get("require_auth")).is_some_and(|it| it == "true")
     }
 }
 
-/// The user as whom producers sign in.
+/// The user that producers authenticate as.
 #[derive(Debug)]
 pub struct Sender {
     pub name: String,
-    /// `None`: there is no such user.
+    /// The user's record, or `None` if the user does not exist.
     pub user: Option<User>,
 }
 
-/// What the leader says of a topic.
+/// The result of a `DescribeTopic` request to the leader.
 #[derive(Debug)]
 pub enum Described {
     Topic(DescribeTopicResponse),
     Missing,
-    /// Why it does not answer.
+    /// The request failed with this error.
     Unknown(String),
 }
 
@@ -66,7 +66,7 @@ impl From<Result<DescribeTopicResponse, AdminError>> for Described {
 }
 
 impl Described {
-    /// Whether no other broker group can have it, as its messages have an order.
+    /// Returns whether the topic is ordered, and therefore lives in a single broker group.
     pub fn is_in_one_broker_group(&self) -> bool {
         let Self::Topic(DescribeTopicResponse { topic: Some(topic), .. }) = self else {
             return false;
@@ -87,24 +87,25 @@ pub fn judge(figures: &Figures) -> Cause {
     let rate = rate as f64 / figures.apart.as_secs_f64().max(0.001);
     let (cause, next) = find(figures, rate);
     let routes = figures.routes.iter().map(|(endpoint, route)| match route {
-        Ok(()) => format!("clients get a route to it at {endpoint}"),
-        Err(error) => format!("clients get no route to it at {endpoint}: {error}"),
+        Ok(()) => format!("clients get a route to the topic at {endpoint}"),
+        Err(error) => format!("clients get no route to the topic at {endpoint}: {error}"),
     });
     let leader = match cluster::leader(&figures.broker_group) {
         Some(leader) => format!("node {} of {} leads", leader.node_id, figures.broker_group.group),
         None => "no node leads".to_owned(),
     };
-    let told = [leader, format!("{rate:.0} messages a second are stored")];
+    let told = [leader, format!("{rate:.0} messages are stored per second")];
     let access = figures.requires_auth().then(|| match &figures.sender {
         Some(Sender { name, .. }) => {
             format!("not checked: the secret key of {name}, and the networks in its policies")
         }
-        None => "not checked: whether producers may send; name their user with --user".to_owned(),
+        None => "not checked: whether producers may send; pass their user with --user".to_owned(),
     });
     Cause { cause, next, figures: told.into_iter().chain(routes).chain(access).collect() }
 }
 
-/// What keeps a user from sending to a topic, and the command to type next.
+/// Returns the reason why `sender` may not send to `topic` and the command to run next, or `None`
+/// if it may send.
 fn denied(sender: &Sender, topic: &str) -> Option<(String, String)> {
     let (name, word) = (&sender.name, names::quoted(&sender.name));
     match &sender.user {
@@ -131,7 +132,8 @@ fn find(figures: &Figures, rate: f64) -> (String, String) {
     let described = match &figures.after {
         Described::Topic(described) => described,
         Described::Missing => {
-            // Name servers know the ordered topics of a broker group that is down, and other groups do not.
+            // Name servers remember the ordered topics of a broker group that is down, but other
+            // broker groups do not.
             let leaderless = figures.routes.iter().find_map(|(endpoint, route)| match route {
                 Err(CallError::Refused { code: Code::HaNotAvailable, message, .. }) => {
                     Some((message.clone(), doctor(endpoint)))
@@ -141,23 +143,23 @@ fn find(figures: &Figures, rate: f64) -> (String, String) {
             let create = format!("raftmq topic create {word}");
             return leaderless.unwrap_or((format!("topic {name} does not exist"), create));
         }
-        Described::Unknown(text) => return (format!("the leader does not answer: {text}"), status),
+        Described::Unknown(text) => return (format!("the leader does not respond: {text}"), status),
     };
     if !described.refused.is_empty() {
-        return (format!("no message is taken: {}", described.refused), status);
+        return (format!("all sends are rejected: {}", described.refused), status);
     }
     if let Some(found) = figures.sender.as_ref().and_then(|sender| denied(sender, name)) {
         return found;
     }
     let refused = figures.routes.iter().find_map(|(endpoint, route)| match route {
-        // That is about whoever asks, not about other clients.
+        // An authentication failure concerns this command's credentials, not other clients.
         Err(CallError::Refused { code: Code::Unauthorized, .. }) => None,
         Err(CallError::Refused { message, .. }) => Some((endpoint, message)),
         _ => None,
     });
     if let Some((endpoint, text)) = refused {
         return (
-            format!("clients that connect to {endpoint} do not find it: {text}"),
+            format!("clients that connect to {endpoint} cannot find the topic: {text}"),
             doctor(endpoint),
         );
     }
@@ -165,7 +167,7 @@ fn find(figures: &Figures, rate: f64) -> (String, String) {
     let limit = topic.send_rate_max;
     if limit > 0 && rate >= 0.8 * f64::from(limit) {
         return (
-            format!("{name} takes {limit} messages a second, and gets more"),
+            format!("{name} has reached its send rate limit of {limit} messages/s"),
             format!("raftmq topic update {word} --send-rate {}", limit.saturating_mul(2)),
         );
     }
@@ -173,36 +175,37 @@ fn find(figures: &Figures, rate: f64) -> (String, String) {
     if most > 0 && count >= u64::from(most) {
         return (
             format!(
-                "{name} has {count} lite topics, as many as it may: messages for new ones are refused"
+                "{name} has reached its limit with {count} lite topics: messages for new lite \
+                 topics are rejected"
             ),
             format!("raftmq topic update {word} --lite-topics {}", most.saturating_mul(2)),
         );
     }
     if let Some(endpoints) = unanswered(figures) {
         return (
-            format!("no name server or broker answers from here at {endpoints}"),
+            format!("no name server or broker is reachable from this machine at {endpoints}"),
             doctor(&endpoints),
         );
     }
     let types = topic.message_types().map(|kind| kind.as_str_name().to_lowercase());
     let types = types.collect::<Vec<_>>().join(", ");
     let only = match topic.message_types().eq([MessageType::Normal]) {
-        _ if topic.compacted => "each needs one key",
-        true => "messages with a message group, a delay, a priority or a transaction are refused",
-        false => "others are refused",
+        _ if topic.compacted => "each message needs exactly one key",
+        true => "messages with a message group, a delay, a priority or a transaction are rejected",
+        false => "other types are rejected",
     };
-    // It may have been reached a moment ago.
+    // Mention the rate limit, because it may have been reached just before the samples.
     let rate = match limit {
         0 => String::new(),
-        limit => format!(", at most {limit} messages a second"),
+        limit => format!(", at most {limit} messages/s"),
     };
     (
-        format!("{name} takes messages of type {types}{rate}; {only}"),
+        format!("{name} accepts messages of type {types}{rate}; {only}"),
         format!("raftmq topic describe {word}"),
     )
 }
 
-/// The endpoints that were given, if none of them answers. The default endpoint does not have to answer.
+/// Returns the configured endpoints if all of them are unreachable. The default endpoint is exempt.
 fn unanswered(figures: &Figures) -> Option<String> {
     let mut routes = figures.routes.iter();
     let any_answers = routes.any(|(_, it)| matches!(it, Ok(()) | Err(CallError::Refused { .. })));
@@ -230,7 +233,7 @@ mod tests {
         }
     }
 
-    /// Recorded from a topic that takes 30 of 100 messages a second.
+    /// Returns samples recorded from a topic that receives 30 messages/s and has a limit of 100.
     fn recorded() -> Figures {
         let status =
             NodeStatusResponse { role: "leader".to_owned(), ..NodeStatusResponse::default() };
@@ -249,7 +252,7 @@ mod tests {
         }
     }
 
-    /// The command that is advised when one thing is changed.
+    /// Returns the command suggested after applying `change` to the recorded samples.
     fn after(change: impl Fn(&mut Figures)) -> String {
         let mut figures = recorded();
         change(&mut figures);
@@ -311,7 +314,7 @@ mod tests {
         assert_eq!(next(Some(disabled)), "raftmq user update shop --disabled false");
         assert_eq!(with(Vec::new()), "raftmq policy list shop");
         assert_eq!(with(vec![policy(false, &[]), policy(true, &[])]), "raftmq policy list shop");
-        // It depends on where the producer runs.
+        // The outcome depends on the producer's address, which is unknown here.
         let by_network = vec![policy(false, &["10.0.0.0/8"]), policy(true, &["10.1.0.0/16"])];
         assert_eq!(with(by_network), "raftmq topic describe orders");
     }
@@ -326,7 +329,7 @@ mod tests {
             after(|it| it.routes = vec![silent("a:1"), silent("b:1")]),
             "raftmq doctor --endpoint 'a:1,b:1'"
         );
-        // Clients try the next one.
+        // One unreachable endpoint is harmless, because clients try the next.
         assert_eq!(after(|it| it.routes.push(silent("a:1"))), "raftmq topic describe orders");
         assert_eq!(
             after(|it| it.routes = vec![silent(DEFAULT_ENDPOINT)]),

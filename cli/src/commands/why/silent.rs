@@ -1,4 +1,5 @@
-//! Broker groups that are down. The others do not know them, so all their figures may look well.
+//! Detects broker groups that are entirely down. Other broker groups do not know about them, so
+//! every other observation may appear healthy.
 
 use std::collections::BTreeSet;
 
@@ -6,23 +7,26 @@ use raftmq_proto::names;
 
 use super::Cause;
 
-/// What name servers say of broker groups.
+/// The liveness of broker groups, as reported by name servers.
 #[derive(Debug, Default)]
 pub struct Figures {
-    /// Broker groups, each with a name server that no longer hears from it.
+    /// Pairs of a broker group and a name server that no longer receives its heartbeats.
     pub silent: Vec<(String, String)>,
-    /// Those that some name server hears from, or that answer at an admin port.
+    /// Broker groups that send heartbeats to at least one name server, or respond on an admin port.
     pub heard: BTreeSet<String>,
 }
 
-/// A broker group that is down comes before what was `found` in the others.
+/// Reports a broker group that is down, if there is one. Otherwise returns `found`, the diagnosis
+/// for the other groups.
 pub fn judge(figures: &Figures, found: Cause) -> Cause {
     let down = figures.silent.iter().find(|(name, _)| !figures.heard.contains(name));
     let Some((name, endpoint)) = down else { return found };
     let mut told = vec![format!("in the other broker groups: {} ({})", found.cause, found.next)];
     told.extend(found.figures);
     Cause {
-        cause: format!("broker group {name} has no leader: name servers no longer hear from it"),
+        cause: format!(
+            "broker group {name} has no leader: name servers no longer receive its heartbeats"
+        ),
         next: format!("raftmq doctor --endpoint {}", names::quoted(endpoint)),
         figures: told,
     }
@@ -48,7 +52,7 @@ mod tests {
         assert!(found.cause.starts_with("broker group broker-b has no leader"), "{found:?}");
         assert_eq!(found.next, "raftmq doctor --endpoint ns:8081");
         assert!(found.figures[0].contains("readers is not behind"), "{found:?}");
-        // Another name server hears from it.
+        // Another name server still receives its heartbeats.
         figures.heard.insert("broker-b".to_owned());
         assert_eq!(judge(&figures, well()).cause, "readers is not behind");
     }

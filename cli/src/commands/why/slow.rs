@@ -1,7 +1,7 @@
-//! Why sends take long.
+//! `raftmq why slow`: diagnoses high send latency.
 //!
-//! The leader acknowledges a message when it is on its own disk and on those of enough followers for a majority, and
-//! when it is applied.
+//! The leader acknowledges a message once it is on the leader's disk and on enough followers' disks
+//! to form a quorum, and has been applied.
 
 use std::time::Duration;
 
@@ -14,42 +14,46 @@ use crate::commands::cluster;
 use crate::commands::host;
 use crate::output;
 
-/// A good disk flushes in a few milliseconds.
+/// The disk wait at which a disk counts as slow. A good disk flushes in a few milliseconds.
 const DISK_WAIT_MS: u64 = 50;
-/// Within one site a network answers in one or two.
+/// The round trip time at which a network counts as slow. Within one site it is 1 to 2 ms.
 const ROUND_TRIP: Duration = Duration::from_millis(20);
-/// Entries that are committed and not applied: one lasts milliseconds.
+/// The number of committed but unapplied entries at which the leader counts as overloaded. An entry
+/// is normally applied within milliseconds.
 const UNAPPLIED: u64 = 1_000;
 
-/// A broker group, and how quickly it answers.
+/// The status and measured latencies of a broker group.
 #[derive(Debug, Default)]
 pub struct Figures {
     pub broker_group: ClusterStatusResponse,
-    /// How long the leader takes to answer from here; `None`: it cannot be reached.
+    /// The round trip time from this machine to the leader, or `None` if the leader is unreachable.
     pub from_here: Option<Duration>,
-    /// How long the leader takes to hear from a majority.
+    /// The round trip time from the leader to a quorum.
     pub majority: Duration,
 }
 
 pub fn judge(figures: &Figures) -> Cause {
     let (cause, next) = find(figures);
     let from_here = match figures.from_here {
-        Some(time) => format!("the leader answers in {} from here", output::duration(time)),
+        Some(time) => format!("the leader responds in {} from here", output::duration(time)),
         None => "the leader cannot be reached from here".to_owned(),
     };
     let majority = output::duration(figures.majority);
-    let majority = format!("the leader hears from a majority in {majority}");
+    let majority = format!("the leader reaches a quorum in {majority}");
     let disks = cluster::statuses(&figures.broker_group).map(|status| {
         let NodeStatusResponse { node_id, role, disk_wait_ms, .. } = status;
         let unapplied = status.commit_index.saturating_sub(status.applied_index);
-        format!("node {node_id} ({role}): waited {disk_wait_ms} ms for its disk, {unapplied} entries to apply")
+        format!(
+            "node {node_id} ({role}): waited {disk_wait_ms} ms for its disk, {unapplied} entries \
+             to apply"
+        )
     });
     Cause { cause, next, figures: [from_here, majority].into_iter().chain(disks).collect() }
 }
 
 fn find(figures: &Figures) -> (String, String) {
     let Some(leader) = cluster::leader(&figures.broker_group) else {
-        let cause = format!("sends wait: {}", cluster::without_leader(&figures.broker_group));
+        let cause = format!("sends are blocked: {}", cluster::without_leader(&figures.broker_group));
         return (cause, "raftmq cluster status".to_owned());
     };
     let leader_id = leader.node_id;
@@ -60,7 +64,7 @@ fn find(figures: &Figures) -> (String, String) {
     let bench = |status: &NodeStatusResponse| {
         format!("raftmq bench disk --dir {}", names::quoted(&status.data_dir))
     };
-    // Without the name, the group that answers first would do it.
+    // Without `--broker-group`, the transfer would happen in whichever group responds first.
     let broker_group = names::quoted(&figures.broker_group.group);
     let transfer = format!("raftmq cluster transfer-leader --broker-group {broker_group}");
     if leader.disk_wait_ms >= DISK_WAIT_MS {
@@ -68,7 +72,7 @@ fn find(figures: &Figures) -> (String, String) {
         let better = followers.first().filter(|follower| follower.disk_wait_ms * 2 < ms);
         return (
             format!(
-                "the disk of node {leader_id}, which leads, keeps sends waiting for up to {ms} ms{}",
+                "the disk of node {leader_id} (the leader) delays sends by up to {ms} ms{}",
                 if better.is_none() { ". Measure it on that machine" } else { "" }
             ),
             better.map_or_else(
@@ -77,15 +81,15 @@ fn find(figures: &Figures) -> (String, String) {
             ),
         );
     }
-    // Without the slowest of these there is no majority.
+    // A quorum needs this many followers, so the slowest of them determines the latency.
     let needed = (figures.broker_group.voter_count / 2) as usize;
     let needed = needed.checked_sub(1).and_then(|last| followers.get(last));
     if let Some(follower) = needed.filter(|follower| follower.disk_wait_ms >= DISK_WAIT_MS) {
         let (node_id, ms) = (follower.node_id, follower.disk_wait_ms);
         return (
             format!(
-                "the disk of node {node_id} keeps sends waiting for up to {ms} ms: without it there is no \
-                 majority. Measure it on that machine"
+                "the disk of node {node_id} delays sends by up to {ms} ms, and the quorum needs \
+                 this node. Measure it on that machine"
             ),
             bench(follower),
         );
@@ -93,7 +97,7 @@ fn find(figures: &Figures) -> (String, String) {
     if leader.commit_index.saturating_sub(leader.applied_index) >= UNAPPLIED {
         return (
             format!(
-                "node {leader_id}, which leads, is short of CPU time to apply committed entries"
+                "node {leader_id} (the leader) lacks the CPU time to apply committed entries"
             ),
             transfer,
         );
@@ -102,8 +106,8 @@ fn find(figures: &Figures) -> (String, String) {
         let time = output::duration(figures.majority);
         return (
             format!(
-                "the network between the nodes is slow: reaching a majority takes {time}. Measure it on the \
-                 machine of node {leader_id}"
+                "the network between the nodes is slow: reaching a quorum takes {time}. Measure it \
+                 on the machine of node {leader_id}"
             ),
             format!("ping {}", host(&follower.peer_address)),
         );
@@ -111,19 +115,19 @@ fn find(figures: &Figures) -> (String, String) {
     if let Some(time) = figures.from_here.filter(|time| *time >= ROUND_TRIP) {
         let (time, host) = (output::duration(time), host(&leader.client_address));
         return (
-            format!("the network from here to the leader is slow: an answer takes {time}"),
+            format!("the network from here to the leader is slow: a round trip takes {time}"),
             format!("ping {host}"),
         );
     }
     if figures.from_here.is_none() {
         let address = &leader.client_address;
         return (
-            format!("node {leader_id}, which leads, cannot be reached from here at {address}"),
+            format!("node {leader_id} (the leader) cannot be reached from here at {address}"),
             "raftmq doctor".to_owned(),
         );
     }
     (
-        "disks, nodes and network answer quickly now; measure sends themselves".to_owned(),
+        "disks, nodes and network respond quickly now; measure send latency directly".to_owned(),
         "raftmq bench send --rate 100 --seconds 10".to_owned(),
     )
 }
@@ -134,7 +138,8 @@ mod tests {
 
     use super::*;
 
-    /// Recorded from three nodes in one site, of which node 1 leads; each waited so long for its disk.
+    /// Returns observations of three nodes in one site, with node 1 as the leader and the given
+    /// disk waits.
     fn recorded(disk_wait_ms: [u64; 3]) -> Figures {
         let member = |(node_id, disk_wait_ms): (u64, u64)| {
             let status = NodeStatusResponse {
@@ -167,11 +172,11 @@ mod tests {
     fn the_disk_that_sends_wait_for_is_named() {
         let found = judge(&recorded([180, 4, 6]));
         assert_eq!(found.next, "raftmq cluster transfer-leader --broker-group broker-b --to 2");
-        assert!(found.cause.contains("node 1, which leads"), "{found:?}");
+        assert!(found.cause.contains("node 1 (the leader)"), "{found:?}");
         assert_eq!(judge(&recorded([180, 170, 160])).next, "raftmq bench disk --dir /data");
         let found = judge(&recorded([3, 300, 200]));
-        assert!(found.cause.starts_with("the disk of node 3 keeps"), "{found:?}");
-        // The other two are a majority.
+        assert!(found.cause.starts_with("the disk of node 3 delays"), "{found:?}");
+        // One slow follower does not matter, because the other two nodes form a quorum.
         assert!(judge(&recorded([3, 300, 4])).next.starts_with("raftmq bench send"));
     }
 
@@ -199,6 +204,6 @@ mod tests {
         let member = &mut figures.broker_group.members[0];
         (member.status, member.unreachable) = (None, "timed out".to_owned());
         let found = judge(&figures);
-        assert!(found.cause.contains("has no leader: node 1 does not answer"), "{found:?}");
+        assert!(found.cause.contains("has no leader: node 1 is unreachable"), "{found:?}");
     }
 }

@@ -1,6 +1,8 @@
-//! Twenty faults in real processes, and how many of them `raftmq doctor` and `raftmq why` name.
+//! Injects 20 faults into real processes, and counts how many `raftmq doctor` and `raftmq why`
+//! diagnose correctly.
 //!
-//! The faults of a scene follow each other in one cluster; the scenes run at the same time.
+//! The faults of a scenario are injected one after another into one cluster. Scenarios run
+//! concurrently.
 
 use std::fs::File;
 use std::io::Write;
@@ -22,29 +24,30 @@ use crate::cluster::command;
 use crate::cluster::wait_for;
 
 const RIGHT_MIN: usize = 18;
-/// How long a fault may take to be named. The slowest takes the shortest invisible time, which is 10 s.
+/// The time limit for diagnosing a fault. The slowest diagnosis takes the minimum invisible
+/// duration, which is 10 s.
 const NAMED_WITHIN: Duration = Duration::from_secs(60);
 
-/// As on the machine of a client, which reaches no admin port.
+/// Runs `doctor` as on a client machine, which cannot reach any admin port.
 const DOCTOR_OUTSIDE: &str = "doctor --admin 127.0.0.1:1";
-/// Stands for an empty list of findings.
+/// The placeholder for an empty list of findings.
 const NOTHING: &str = "nothing is wrong";
 
 struct Case {
     fault: &'static str,
     inject: fn(&mut Scene),
     command: &'static str,
-    /// Part of every cause that the command names.
+    /// A substring that every reported cause must contain.
     cause: &'static str,
 }
 
-/// Each with the number of its nodes.
+/// The node count and the cases of each scenario.
 const SCENES: [(u64, &[Case]); 5] =
     [(1, CONSUMERS), (1, DELIVERIES), (1, PRODUCERS), (1, MACHINE), (3, REPLICAS)];
 
 const CONSUMERS: &[Case] = &[
     Case {
-        fault: "no consumer runs",
+        fault: "no consumer is running",
         inject: |scene| {
             scene.create("idle", "", "");
             scene.client("message send idle x --count 2");
@@ -76,7 +79,7 @@ const CONSUMERS: &[Case] = &[
         cause: "5 messages wait behind an earlier one",
     },
     Case {
-        fault: "no broker reports to the name server",
+        fault: "no broker registers with the name server",
         inject: |scene| {
             scene.cluster.name_server.clear();
             scene.restart(0, &[]);
@@ -94,7 +97,7 @@ const CONSUMERS: &[Case] = &[
 
 const DELIVERIES: &[Case] = &[
     Case {
-        fault: "a message fails again and again",
+        fault: "a message fails repeatedly",
         inject: |scene| {
             scene.create("failing", "", "");
             scene.client("message send failing x");
@@ -160,7 +163,7 @@ const PRODUCERS: &[Case] = &[
     Case {
         fault: "a node holds the feature level back",
         inject: |scene| {
-            // The level of a group never falls, so this needs a new one.
+            // A group's feature level never decreases, so this case needs a new group.
             *scene = Scene::new(2);
             scene.cluster.options = vec![format!("--feature-level={TEST_FEATURE_LEVEL}")];
             scene.cluster.run(0);
@@ -180,7 +183,7 @@ const MACHINE: &[Case] = &[
         cause: "broker-a-1 sends clients to 127.0.0.1:1, where nobody answers",
     },
     Case {
-        fault: "a broker advertises wrong classic ports",
+        fault: "a broker advertises wrong remoting ports",
         inject: |scene| {
             let listen = format!("--remoting-listen={}", scene.cluster.nodes[0].address(28611));
             scene.restart(0, &[&listen, "--remoting-advertise-port=28631"]);
@@ -189,9 +192,9 @@ const MACHINE: &[Case] = &[
         cause: "broker-a-1 sends clients of RocketMQ 4 to",
     },
     Case {
-        fault: "a certificate ends in ten days",
+        fault: "a certificate expires in ten days",
         inject: |scene| {
-            // It is valid for a year from when it is made.
+            // Certificates are valid for one year, so create this certificate 355 days in the past.
             let directory = scene.cluster.dir.path().join("security").display().to_string();
             let mut make = command(&["init-security", "node", "--directory", &directory]);
             let made = make.envs(scene.shim(-355 * 86_400, 0)).output().unwrap();
@@ -227,7 +230,7 @@ const REPLICAS: &[Case] = &[
     Case {
         fault: "a follower hangs (SIGSTOP)",
         inject: |scene| {
-            wait_for("node 1 leads", || {
+            wait_for("node 1 is the leader", || {
                 scene.cluster.cli("cluster transfer-leader --to 1");
                 (scene.cluster.leader() == 0).then_some(())
             });
@@ -237,20 +240,20 @@ const REPLICAS: &[Case] = &[
         cause: "broker-a-3 does not answer the others",
     },
     Case {
-        fault: "a node has other settings",
+        fault: "a node has different settings",
         inject: |scene| scene.restart(2, &["--retention-ms=3600000"]),
         command: "doctor",
         cause: "retention_ms is not the same at all nodes",
     },
     Case {
-        fault: "the majority is down",
+        fault: "the quorum is lost",
         inject: |scene| scene.cluster.nodes[1..].iter_mut().for_each(Node::kill),
         command: "why not-writable t",
         cause: "nodes 2, 3 do not answer, and a majority",
     },
 ];
 
-/// No command may name a fault in three nodes that are well.
+/// The control cases: no command may report a fault in a healthy three-node group.
 const CONTROL: &[Case] = &[
     Case {
         fault: "none",
@@ -278,35 +281,36 @@ fn at_least_18_of_20_faults_are_named() {
     let (faults, control) = std::thread::scope(|scope| {
         let scenes =
             SCENES.map(|(nodes, cases)| scope.spawn(move || play(nodes, cases, NAMED_WITHIN)));
-        // The machine may really be slow for a while.
+        // Use a longer timeout, because the test machine may really be slow for a while.
         let control = play(3, CONTROL, PATIENCE);
         (Vec::from_iter(scenes.into_iter().flat_map(|scene| scene.join().unwrap())), control)
     });
     let right = faults.iter().filter(|verdict| verdict.is_right).count();
     let mut table = "\n".to_owned();
     for Verdict { case, named, is_right } in faults.iter().chain(&control) {
-        let mark = if *is_right { "right" } else { "WRONG" };
+        let mark = if *is_right { "correct" } else { "WRONG  " };
         table.push_str(&format!("{mark} | {:43} | {:30} | {named}\n", case.fault, case.command));
     }
-    table.push_str(&format!("{right} of {} faults named rightly\n", faults.len()));
-    // Past the capture of the test harness.
+    table.push_str(&format!("{right} of {} faults diagnosed correctly\n", faults.len()));
+    // Write directly to bypass the test harness's output capture.
     std::io::stderr().write_all(table.as_bytes()).unwrap();
     assert_eq!(faults.len(), 20);
     assert!(
         control.iter().all(|verdict| verdict.is_right),
-        "a fault was named where there is none"
+        "a fault was reported in a healthy cluster"
     );
-    assert!(right >= RIGHT_MIN, "only {right} faults were named rightly");
+    assert!(right >= RIGHT_MIN, "only {right} faults were diagnosed correctly");
 }
 
 struct Verdict {
     case: &'static Case,
-    /// What the command said last.
+    /// The causes that the command reported on its last run.
     named: String,
     is_right: bool,
 }
 
-/// Injects each fault, and repeats its command until it names that cause and no other, or `limit` has passed.
+/// Injects each fault and repeats its command until it reports only the expected cause, or until
+/// `limit` has passed.
 fn play(nodes: u64, cases: &'static [Case], limit: Duration) -> Vec<Verdict> {
     let mut scene = Scene::start(nodes);
     let mut verdicts = Vec::new();
@@ -333,19 +337,19 @@ struct Scene {
     name_server: Cluster,
 }
 
-/// A process that ends when this is dropped.
+/// A child process that is killed on drop.
 struct Running(Child);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may already have exited.
         let _killed = self.0.kill();
         self.0.wait().unwrap();
     }
 }
 
 impl Scene {
-    /// Only the name server runs yet.
+    /// Creates a scenario and starts only its name server.
     fn new(nodes: u64) -> Self {
         let (mut cluster, mut name_server) = (Cluster::new(nodes), Cluster::new(1));
         name_server.run_name_server(0);
@@ -365,8 +369,8 @@ impl Scene {
         self.cluster.wait_for_voters(&Vec::from_iter(self.cluster.nodes.iter().map(|it| it.id)));
     }
 
-    /// With these options in place of the earlier ones. The name server restarts, too: it would keep the old route for some
-    /// seconds.
+    /// Restarts `node` with `options` replacing its previous options. Also restarts the name
+    /// server, which would otherwise serve the old route for several seconds.
     fn restart(&mut self, node: usize, options: &[&str]) {
         self.cluster.nodes[node].kill();
         self.name_server.nodes[0].kill();
@@ -376,13 +380,14 @@ impl Scene {
         self.wait_for_nodes();
     }
 
-    /// A topic and a consumer group of the same name.
+    /// Creates a topic and a consumer group, both called `name`.
     fn create(&self, name: &str, topic_options: &str, group_options: &str) {
         self.cluster.ok(&format!("topic create {name} {topic_options}"));
         self.cluster.ok(&format!("group create {name} {group_options}"));
     }
 
-    /// The leader knows what was created a moment ago.
+    /// Returns the leader's client address, because followers may not have applied a recent
+    /// creation yet.
     fn endpoint(&self) -> String {
         self.cluster.nodes[self.cluster.leader()].client()
     }
@@ -391,29 +396,31 @@ impl Scene {
         client(line, &self.endpoint());
     }
 
-    /// Starts a consumer for the topic and group of this name.
+    /// Starts a consumer for the topic and group `name`.
     fn consume(&mut self, name: &str, options: &str) {
         self.keep(&format!(
             "message receive {name} --group {name} --count 1000 --wait 3m {options}"
         ));
     }
 
-    /// Starts a producer that offers 50 messages a second.
+    /// Starts a producer that sends 50 messages per second.
     fn produce(&mut self, topic: &str) {
         let load = "--rate 50 --concurrency 4 --connections 1 --seconds 120 --warmup-seconds 0";
         self.keep(&format!("bench send --topic {topic} {load}"));
     }
 
-    /// Runs a client until the fault has its verdict.
+    /// Starts a client command that runs until the current case has a verdict.
     fn keep(&mut self, line: &str) {
         let mut process = command(&Vec::from_iter(line.split_whitespace()));
         process.args(["--endpoint", &self.endpoint()]).stdout(Stdio::null()).stderr(Stdio::null());
         self.clients.push(Running(process.spawn().unwrap()));
     }
 
-    /// Shifts the clock and delays each flush of the processes that have, or will get, the returned variables.
+    /// Sets the clock offset and flush delay of the fault injection shim. Returns the environment
+    /// variables that load the shim; processes that already have them are affected too.
     ///
-    /// `chaos-tests/src/disk/shim.rs` has the layout of the control file. A process ends if the layout is another one.
+    /// `chaos-tests/src/disk/shim.rs` defines the layout of the control file. A process exits if
+    /// the layout does not match.
     fn shim(&self, clock_ahead_seconds: i64, flush_delay_ms: u64) -> Vec<(&'static str, String)> {
         let [library, control] = ["shim.so", "shim"].map(|name| self.cluster.dir.path().join(name));
         if !library.exists() {
@@ -426,14 +433,15 @@ impl Scene {
         bytes[..8].copy_from_slice(b"RMQSHIM4");
         bytes[16..24].copy_from_slice(&(clock_ahead_seconds * 1_000_000_000).to_le_bytes());
         bytes[56..64].copy_from_slice(&flush_delay_ms.to_le_bytes());
-        // In place: processes have it mapped.
+        // Overwrite without truncating, because running processes have the file memory-mapped.
         let file = File::options().create(true).truncate(false).write(true).open(&control);
         file.unwrap().write_all(&bytes).unwrap();
         let variables = [("LD_PRELOAD", library), ("RAFTMQ_SHIM_CONTROL", control)];
         variables.map(|(name, path)| (name, path.display().to_string())).into()
     }
 
-    /// The causes that a command names, or how it failed: at least one text.
+    /// Runs a diagnostic command and returns the reported causes, or its error output. The result
+    /// is never empty.
     fn ask(&self, line: &str) -> Vec<String> {
         let admins = Vec::from_iter(self.cluster.nodes.iter().map(Node::admin));
         let output = command(&Vec::from_iter(line.split_whitespace()))

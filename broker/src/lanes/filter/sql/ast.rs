@@ -1,18 +1,18 @@
-//! The tree of a condition.
+//! The abstract syntax tree of a SQL92 condition.
 //!
-//! AND and OR take any number of operands, so that a long list of alternatives is wide, not deep.
+//! AND and OR take any number of operands, so a long list of alternatives does not deepen the tree.
 
 use std::collections::BTreeSet;
 
-/// A part of a condition.
+/// A node of the syntax tree.
 #[derive(Debug)]
 pub(super) enum Node {
-    /// The property of that name.
+    /// A reference to a message property by name.
     Property(Box<str>),
     Literal(Literal),
-    /// At least two.
+    /// A conjunction of at least two operands.
     And(Vec<Node>),
-    /// At least two.
+    /// A disjunction of at least two operands.
     Or(Vec<Node>),
     Not(Box<Node>),
     IsNull {
@@ -53,7 +53,7 @@ pub(super) enum Literal {
     Text(Box<str>),
 }
 
-/// An operator between two values.
+/// A binary comparison operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Comparison {
     Equal,
@@ -64,7 +64,7 @@ pub(super) enum Comparison {
     GreaterOrEqual,
 }
 
-/// How a text is looked for in another.
+/// A substring operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Search {
     Contains,
@@ -72,15 +72,15 @@ pub(super) enum Search {
     EndsWith,
 }
 
-/// What is known about a value before there is a message.
+/// The static type of an expression.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Null,
     Number,
     Text,
-    /// TRUE, FALSE, or something that is decided to one of them.
+    /// TRUE, FALSE or a predicate.
     Boolean,
-    /// A text, to be understood as what it is compared with.
+    /// A string that is coerced to the type of the other operand.
     Property,
 }
 
@@ -97,12 +97,12 @@ impl Node {
 }
 
 impl Kind {
-    /// For people.
+    /// Returns the name of the type for error messages.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Null => "NULL",
             Self::Number => "a number",
-            Self::Text => "a text",
+            Self::Text => "a string",
             Self::Boolean => "a condition",
             Self::Property => "a property",
         }

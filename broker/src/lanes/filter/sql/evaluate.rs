@@ -1,8 +1,8 @@
-//! What a condition says about a message.
+//! The evaluator for SQL92 conditions.
 //!
-//! Three truth values: true, false, unknown (here [`Value::Null`]). Operands are asked from left to
-//! right, and no more once the outcome is certain. A property is a text, and is read as what it is
-//! compared with; the rules are the table in `docs/filters.md`.
+//! It uses three-valued logic: true, false and unknown ([`Value::Null`]). Operands are evaluated
+//! from left to right with short-circuiting. A property is a string that is coerced to the type of
+//! the other operand, according to the table in `docs/filters.md`.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -13,10 +13,10 @@ use super::ast::Literal;
 use super::ast::Node;
 use super::ast::Search;
 
-/// What a part of a condition comes to.
+/// The value of a subexpression.
 #[derive(Clone, Debug, PartialEq)]
 enum Value<'a> {
-    /// Also "unknown".
+    /// NULL, which is also the truth value "unknown".
     Null,
     Boolean(bool),
     Integer(i64),
@@ -24,27 +24,28 @@ enum Value<'a> {
     Text(Cow<'a, str>),
 }
 
-/// Two texts were to be ordered that are not both numbers: the whole condition has no outcome.
+/// An ordering comparison of two strings that are not both numbers. It aborts the evaluation, so
+/// the message does not match.
 #[derive(Debug)]
 struct NoOrder;
 
-/// Whether the condition is true.
+/// Returns whether the condition evaluates to true.
 pub(super) fn is_true(condition: &Node, properties: &impl Properties) -> bool {
     matches!(truth(condition, properties), Ok(Some(true)))
 }
 
-/// The order of two literals, if both are numbers.
+/// Compares two literals. Returns `None` unless both are numbers.
 pub(super) fn order_numbers(left: &Literal, right: &Literal) -> Option<Ordering> {
     number_order(&left.into(), &right.into())
 }
 
-/// A part as true, false or unknown.
+/// Evaluates a node as a truth value, where `None` is unknown.
 fn truth(node: &Node, properties: &impl Properties) -> Result<Option<bool>, NoOrder> {
     Ok(match value(node, properties)? {
         Value::Null => None,
         Value::Boolean(truth) => Some(truth),
         Value::Text(text) => Some(says_true(&text)),
-        // The parser lets no number stand for a condition.
+        // The parser rejects a number that is used as a condition.
         Value::Integer(_) | Value::Float(_) => Some(false),
     })
 }
@@ -73,7 +74,8 @@ fn value<'a>(node: &'a Node, properties: &'a impl Properties) -> Result<Value<'a
                 (Comparison::GreaterOrEqual, Comparison::LessOrEqual)
             };
             let low = compare(below, &operand, &value(low, properties)?)?;
-            // As AND of the two, or OR where negated: one of them may decide alone.
+            // BETWEEN is the AND of both comparisons and NOT BETWEEN is their OR, so either
+            // comparison can decide the result.
             if low == Some(*negated) {
                 low
             } else {
@@ -94,7 +96,8 @@ fn value<'a>(node: &'a Node, properties: &'a impl Properties) -> Result<Value<'a
     Ok(truth.map_or(Value::Null, Value::Boolean))
 }
 
-/// AND and OR: `decisive` if an operand is that, else unknown if one is unknown.
+/// Evaluates AND (`decisive` is false) or OR (`decisive` is true). Returns `decisive` at the first
+/// operand with that value. Otherwise the result is unknown if any operand is unknown.
 fn decided_by(
     decisive: bool,
     operands: &[Node],
@@ -111,7 +114,8 @@ fn decided_by(
     Ok(outcome)
 }
 
-/// Unknown if a side is; false, whatever the comparison, if a text is not what it is compared with.
+/// Compares two values. The result is unknown if either is NULL, and false for every operator if a
+/// string cannot be coerced to the other operand's type.
 fn compare(
     comparison: Comparison,
     left: &Value<'_>,
@@ -137,7 +141,7 @@ fn compare(
         (Value::Float(left), Value::Text(right)) => {
             float(right).and_then(|right| left.partial_cmp(&right))
         }
-        // Two numbers: the parser lets nobody compare a number with what is true or false.
+        // Both are numbers, because the parser rejects comparing a number with a boolean.
         _ => number_order(left, right),
     };
     Ok(Some(order.is_some_and(|order| comparison.holds(order))))
@@ -153,17 +157,17 @@ fn number_order(left: &Value<'_>, right: &Value<'_>) -> Option<Ordering> {
     }
 }
 
-/// A text as a truth value; any text has one.
+/// Coerces a string to a boolean. Anything but a case-insensitive "true" is false.
 fn says_true(text: &str) -> bool {
     text.eq_ignore_ascii_case("true")
 }
 
-/// A text as an integer of 64 bits.
+/// Coerces a string to a 64-bit integer.
 fn integer(text: &str) -> Option<i64> {
     text.parse().ok()
 }
 
-/// A text as a decimal number; "inf" and "nan" are none.
+/// Coerces a decimal string to a float. Rejects "inf" and "nan".
 fn float(text: &str) -> Option<f64> {
     let decimal = |byte: u8| byte.is_ascii_digit() || b"+-.eE".contains(&byte);
     if text.bytes().all(decimal) { text.parse().ok() } else { None }

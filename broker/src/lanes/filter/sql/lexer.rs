@@ -1,24 +1,23 @@
-//! Characters to words.
+//! The lexer for SQL92 conditions.
 //!
-//! The longest word wins. Words are made one at a time, so that the first error from the left is the
-//! one that is told.
+//! The longest match wins. Tokens are produced on demand, so the leftmost error is reported first.
 
 use super::BLANKS;
 
-/// Greatest absolute value of a 64-bit integer: that of the least one, which only a sign makes legal.
+/// The absolute value of `i64::MIN`, which is valid only after a minus sign.
 const MAGNITUDE_MAX: u64 = 1 << 63;
 
-/// A word of a condition.
+/// A token of a condition.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Token<'a> {
-    /// The name of a property, or a word that is not a keyword.
+    /// A property name, or any other word that is not a keyword.
     Identifier(&'a str),
     Keyword(Keyword),
-    /// Without its sign, at most [`MAGNITUDE_MAX`].
+    /// An unsigned integer literal, at most [`MAGNITUDE_MAX`].
     Integer(u64),
-    /// Without its sign: finite, not 0.
+    /// An unsigned float literal, finite and non-zero.
     Float(f64),
-    /// What stands between the quotes.
+    /// The unescaped contents of a string literal.
     Text(String),
     Equal,
     NotEqual,
@@ -31,7 +30,7 @@ pub(super) enum Token<'a> {
     Comma,
     Plus,
     Minus,
-    /// After the last word.
+    /// The end of the input.
     End,
 }
 
@@ -67,7 +66,7 @@ const KEYWORDS: [(&str, Keyword); 12] = [
     ("TRUE", Keyword::True),
 ];
 
-/// A word and its byte range in the text.
+/// A token and its byte range in the input.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Lexeme<'a> {
     pub(super) token: Token<'a>,
@@ -75,7 +74,8 @@ pub(super) struct Lexeme<'a> {
     pub(super) end: usize,
 }
 
-/// What should have stood at a byte of the text. Always boxed: a small result makes a small stack.
+/// An error that describes the input expected at a byte offset. It is always boxed to keep the
+/// parser's stack frames small.
 #[derive(Debug)]
 pub(super) struct Expected {
     pub(super) at: usize,
@@ -88,7 +88,7 @@ impl Expected {
     }
 }
 
-/// What is left to read of a text.
+/// A cursor that splits the input into tokens.
 pub(super) struct Lexer<'a> {
     text: &'a str,
     at: usize,
@@ -99,7 +99,7 @@ impl<'a> Lexer<'a> {
         Self { text, at: 0 }
     }
 
-    /// The next word; at the end, again and again, [`Token::End`].
+    /// Returns the next token. At the end of the input, every call returns [`Token::End`].
     pub(super) fn next(&mut self) -> Result<Lexeme<'a>, Box<Expected>> {
         self.skip_blanks()?;
         let start = self.at;
@@ -111,7 +111,7 @@ impl<'a> Lexer<'a> {
         self.text.get(self.at..).unwrap_or_default()
     }
 
-    /// Takes `word` if it comes next.
+    /// Consumes `word` if the remaining input starts with it, and returns whether it did.
     fn take(&mut self, word: &str) -> bool {
         let found = self.rest().starts_with(word);
         if found {
@@ -120,7 +120,7 @@ impl<'a> Lexer<'a> {
         found
     }
 
-    /// Takes all bytes that `belongs` holds for; it holds for none outside of ASCII.
+    /// Consumes bytes while `belongs` returns true. It must return false for non-ASCII bytes.
     fn take_while(&mut self, belongs: impl Fn(u8) -> bool) -> &'a str {
         let rest = self.rest();
         let length = rest.bytes().take_while(|byte| belongs(*byte)).count();
@@ -181,9 +181,9 @@ impl<'a> Lexer<'a> {
         Err(Expected::new(
             start,
             match first {
-                b'!' => "<>, which is how to say \"not equal\"",
-                b'"' => "a text in single quotes, or a property without quotes",
-                b'*' | b'/' | b'%' => "no arithmetic",
+                b'!' => "<> instead of !=",
+                b'"' => "a single-quoted string or an unquoted property name",
+                b'*' | b'/' | b'%' => "a comparison; arithmetic is not supported",
                 _ => "a property, a literal or an operator",
             },
         ))
@@ -205,8 +205,8 @@ impl<'a> Lexer<'a> {
         if self.exponent() || fraction {
             return match self.text.get(start..self.at).unwrap_or_default().parse() {
                 Ok(value) if value > 0.0 && f64::is_finite(value) => Ok(Token::Float(value)),
-                Ok(0.0) => Err(Expected::new(start, "0, or a float that is not 0")),
-                _ => Err(Expected::new(start, "a float of 64 bits")),
+                Ok(0.0) => Err(Expected::new(start, "the integer 0 or a non-zero float")),
+                _ => Err(Expected::new(start, "a 64-bit float")),
             };
         }
         if digits.len() > 1 && digits.starts_with('0') {
@@ -215,16 +215,16 @@ impl<'a> Lexer<'a> {
         self.take_long_mark();
         match digits.parse() {
             Ok(magnitude) if magnitude <= MAGNITUDE_MAX => Ok(Token::Integer(magnitude)),
-            _ => Err(Expected::new(start, "an integer of 64 bits")),
+            _ => Err(Expected::new(start, "a 64-bit integer")),
         }
     }
 
-    /// Takes the `L` that an integer may end with.
+    /// Consumes the optional `L` suffix of an integer.
     fn take_long_mark(&mut self) {
         let _ = self.take("L") || self.take("l");
     }
 
-    /// Takes an exponent if there is a whole one.
+    /// Consumes an exponent if a complete one follows, and returns whether it did.
     fn exponent(&mut self) -> bool {
         let start = self.at;
         if self.take("E") || self.take("e") {
@@ -237,13 +237,13 @@ impl<'a> Lexer<'a> {
         false
     }
 
-    /// The text that began with a quote at `start`.
+    /// Reads the rest of the string literal whose opening quote is at `start`.
     fn quoted(&mut self, start: usize) -> Result<Token<'a>, Box<Expected>> {
         let mut text = String::new();
         loop {
             let rest = self.rest();
             let Some(length) = rest.find('\'') else {
-                return Err(Expected::new(start, "' at the end of the text"));
+                return Err(Expected::new(start, "' at the end of the string"));
             };
             text.push_str(rest.get(..length).unwrap_or_default());
             self.at += length + 1;

@@ -1,12 +1,16 @@
-//! Conditions of SQL92 over the properties of a message, as RocketMQ understands them.
+//! RocketMQ's SQL92 subset for filtering messages by their properties.
 //!
-//! A condition is compiled once ([`Expression::parse`]) and then asked about many messages. The
-//! grammar and the rules are documented in `docs/filters.md`; [`lexer`] knows words, [`parser`] sentences,
-//! [`evaluate`] meaning, and [`properties`] what a message shows.
+//! A condition is compiled once with [`Expression::parse`] and then evaluated on many messages. The
+//! lexer produces tokens, the parser builds and type-checks a syntax tree, and the evaluator
+//! applies it to a [`Properties`] source. `docs/filters.md` specifies the grammar and the
+//! evaluation rules.
 //!
-//! Invariants: no text makes parsing or evaluation panic or run out of stack, since neither nests
-//! deeper than [`DEPTH_MAX`]; the tree has at most a few nodes for each character; equal sources are
-//! equal expressions.
+//! Invariants:
+//!
+//! - No input makes parsing or evaluation panic or overflow the stack. Nesting is limited to
+//!   `DEPTH_MAX` levels.
+//! - A syntax tree has at most a few nodes per input character.
+//! - Expressions with equal source text are equal.
 
 mod ast;
 mod evaluate;
@@ -28,28 +32,28 @@ pub use self::properties::Properties;
 pub use self::properties::Seen;
 use super::SHORT_BYTES_MAX;
 
-/// How deep parentheses, signs and operators may nest.
+/// The maximum nesting depth of parentheses, signs and operators.
 const DEPTH_MAX: usize = 128;
 
-/// What separates words.
+/// The characters that separate tokens.
 const BLANKS: [char; 5] = [' ', '\t', '\n', '\r', '\x0c'];
 
-/// A compiled condition.
+/// A compiled SQL92 condition.
 #[derive(Debug)]
 pub struct Expression {
-    /// What it was compiled from, without blanks around it.
+    /// The source text without surrounding whitespace.
     source: Box<str>,
-    /// `None`: it is long, and [`recent`] has its tree.
+    /// The syntax tree, or `None` for a long condition, whose tree is in a process-wide cache.
     root: Option<Arc<Node>>,
 }
 
-/// Why a text is not a condition.
+/// A syntax or type error in a SQL92 condition.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("filter expression, column {column}: expected {expected}")]
 pub struct SyntaxError {
-    /// Where, in characters, from 1.
+    /// The 1-based position of the error, in characters.
     pub column: usize,
-    /// What would have been right there.
+    /// A description of the input that would have been valid at that position.
     pub expected: String,
 }
 
@@ -57,7 +61,7 @@ impl Expression {
     /// Compiles a condition.
     ///
     /// # Errors
-    /// The first place, from the left, where the text departs from the grammar.
+    /// Returns a [`SyntaxError`] for the leftmost position at which `text` violates the grammar.
     pub fn parse(text: &str) -> Result<Self, SyntaxError> {
         let source = text.trim_matches(BLANKS);
         let parse = || parser::parse(text).map(Arc::new);
@@ -72,17 +76,18 @@ impl Expression {
         Ok(Self { source: source.into(), root })
     }
 
-    /// What it was compiled from; compiling that gives an equal expression.
+    /// Returns the trimmed source text, which compiles to an equal expression.
     pub fn source(&self) -> &str {
         &self.source
     }
 
-    /// Whether the condition is true of these properties: neither false nor unknown.
+    /// Returns whether the condition evaluates to true for these properties. An unknown result does
+    /// not match.
     pub fn matches(&self, properties: &impl Properties) -> bool {
         if let Some(root) = &self.root {
             return is_true(root, properties);
         }
-        // It was parsed before, so there is no error.
+        // The source was parsed before, so parsing it again cannot fail.
         let root = recent::tree(&self.source, || parser::parse(&self.source).map(Arc::new));
         root.is_ok_and(|root| is_true(&root, properties))
     }

@@ -1,7 +1,7 @@
-//! Random conditions against an evaluator that is as simple as can be.
+//! Property tests that compare the SQL92 implementation with a naive reference evaluator.
 //!
-//! A condition is made as a tree of this file's own, judged by this file's own rules, printed in one
-//! of the many ways it can be written, and then given to the product.
+//! Each test case generates a random tree, evaluates it with the reference rules in this file,
+//! prints it with random formatting, and passes the text to the real parser and evaluator.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -16,7 +16,7 @@ impl Properties for HashMap<String, String> {
     }
 }
 
-/// A condition or a value.
+/// The reference syntax tree of a condition or value.
 #[derive(Clone, Debug)]
 enum Tree {
     Property(&'static str),
@@ -29,15 +29,15 @@ enum Tree {
     Any(Vec<Tree>),
     Not(Box<Tree>),
     IsNull(Box<Tree>, bool),
-    /// With one of `=`, `<>`, `<`, `<=`, `>`, `>=`.
+    /// A comparison with `=`, `<>`, `<`, `<=`, `>` or `>=`.
     Binary(&'static str, Box<Tree>, Box<Tree>),
     Between([Box<Tree>; 3], bool),
     In(&'static str, Vec<&'static str>, bool),
-    /// With CONTAINS, STARTSWITH or ENDSWITH.
+    /// A CONTAINS, STARTSWITH or ENDSWITH predicate.
     Search(&'static str, Box<Tree>, &'static str, bool),
 }
 
-/// What a tree comes to; `Null` is "unknown", and an error is no outcome at all.
+/// A value of the reference evaluator. `Null` is also the truth value "unknown".
 #[derive(Clone, Debug, PartialEq)]
 enum Naive {
     Null,
@@ -47,6 +47,7 @@ enum Naive {
     Text(String),
 }
 
+/// The evaluation was aborted without a result.
 struct Failed;
 
 type Outcome = Result<Naive, Failed>;
@@ -103,7 +104,7 @@ impl Tree {
         }
     }
 
-    /// How tightly it holds together when written: 0 is OR, 5 needs no parentheses anywhere.
+    /// Returns the precedence of the root, from 0 (OR) to 5 (never needs parentheses).
     fn tightness(&self) -> u8 {
         match self {
             Self::Any(_) => 0,
@@ -118,7 +119,7 @@ impl Tree {
     }
 }
 
-/// -1 for false, 0 for unknown, 1 for true.
+/// Maps false to -1, unknown to 0 and true to 1.
 fn rank(value: Naive) -> i32 {
     match value {
         Naive::Null => 0,
@@ -136,7 +137,7 @@ fn rank(value: Naive) -> i32 {
                 -1
             }
         }
-        other => panic!("{other:?} is no condition"),
+        other => panic!("{other:?} is not a truth value"),
     }
 }
 
@@ -151,7 +152,7 @@ fn not(outcome: Outcome) -> Outcome {
     Ok(from_rank(-rank(outcome?)))
 }
 
-/// The least of all, unless there is an error before the first false one.
+/// Evaluates AND as the minimum rank. Fails if an error precedes the first false operand.
 fn all_of(outcomes: impl Iterator<Item = Outcome>) -> Outcome {
     let mut least = 1;
     for outcome in outcomes {
@@ -162,7 +163,7 @@ fn all_of(outcomes: impl Iterator<Item = Outcome>) -> Outcome {
     Ok(from_rank(least))
 }
 
-/// What is not the case when all are not.
+/// Evaluates OR by De Morgan's law.
 fn any_of(outcomes: impl Iterator<Item = Outcome>) -> Outcome {
     not(all_of(outcomes.map(not)))
 }
@@ -202,7 +203,7 @@ fn binary(operator: &str, left: Naive, right: Naive) -> Outcome {
     }))
 }
 
-/// A text in the kind of what it is compared with; anything else as it is.
+/// Coerces a string to the type of `other`. Other values are returned unchanged.
 fn as_kind_of(value: &Naive, other: &Naive) -> Option<Naive> {
     match (value, other) {
         (Naive::Text(text), Naive::Integer(_)) => {
@@ -235,14 +236,14 @@ fn as_float(text: &str) -> Option<Naive> {
     text.parse().ok().map(Naive::Float)
 }
 
-/// Writes a tree, with every freedom of the grammar used as `choices` say.
+/// Prints a tree, using `choices` to pick among the equivalent spellings that the grammar allows.
 struct Printer<'a> {
     choices: std::iter::Cycle<std::slice::Iter<'a, u8>>,
     words: Vec<String>,
 }
 
 impl Printer<'_> {
-    /// One of `count` ways.
+    /// Returns the next choice in `0..count`.
     fn choose(&mut self, count: u8) -> u8 {
         self.choices.next().copied().unwrap_or_default() % count
     }
@@ -271,7 +272,7 @@ impl Printer<'_> {
         self.word(format!("'{}'", text.replace('\'', "''")));
     }
 
-    /// A tree where something as tight as `least` is needed.
+    /// Prints a tree in a context that requires a precedence of at least `least`.
     fn tree(&mut self, tree: &Tree, least: u8) {
         if tree.tightness() < least || self.choose(5) == 0 {
             self.word("(");
@@ -377,7 +378,7 @@ impl Printer<'_> {
     }
 }
 
-/// Whether two words would become another one if nothing stood between them.
+/// Returns whether two tokens would merge without whitespace between them.
 fn joined(before: &str, word: &str) -> bool {
     let wordy = |it: char| it.is_ascii_alphanumeric() || "_$.".contains(it);
     match (before.chars().last(), word.chars().next()) {
@@ -435,13 +436,13 @@ fn number() -> BoxedStrategy<Tree> {
         4 => pick(&[0.5, 5.0, 4.9, -5.0, 1e3, 9.3e18, 1e-300]).prop_map(Tree::Float),
         1 => any::<i64>().prop_map(Tree::Integer),
         1 => any::<f64>()
-            .prop_filter("no literal", |it| it.is_finite() && *it != 0.0)
+            .prop_filter("not a valid literal", |it| it.is_finite() && *it != 0.0)
             .prop_map(Tree::Float),
     ]
     .boxed()
 }
 
-/// What may be ordered.
+/// Generates an operand for an ordering comparison.
 fn ordered() -> BoxedStrategy<Tree> {
     prop_oneof![2 => property(), 1 => number()].boxed()
 }
@@ -520,7 +521,7 @@ fn simple_condition() -> BoxedStrategy<Tree> {
 fn condition() -> BoxedStrategy<Tree> {
     simple_condition()
         .prop_recursive(5, 40, 4, |inner| {
-            // What is always true or false, and no property: fit to be compared with the like.
+            // Exclude bare properties and NULL, so that the operand has the boolean type.
             let truth = inner.clone().prop_filter_map("a property or NULL", |tree| match tree {
                 Tree::Property(_) | Tree::Null => None,
                 tree => Some(tree),
@@ -542,7 +543,7 @@ fn some_properties() -> BoxedStrategy<HashMap<String, String>> {
     prop::collection::hash_map(names, pick(&TEXTS).prop_map(str::to_owned), 0..6).boxed()
 }
 
-/// Words of the grammar, and others, in no order.
+/// Generates a random sequence of valid and invalid tokens.
 fn soup() -> BoxedStrategy<String> {
     let words = pick(&[
         "a", "b", "5", "0.5", "'x'", "(", ")", "=", "<>", "<", ">=", "AND", "OR", "NOT", "IS",

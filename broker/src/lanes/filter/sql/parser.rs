@@ -1,8 +1,17 @@
-//! Words to a tree, by recursive descent with one word of lookahead.
+//! A recursive descent parser for SQL92 conditions, with one token of lookahead.
 //!
-//! From the loosest to the tightest: OR; AND; `=`, `<>`, IS NULL; orderings, BETWEEN, IN, searches;
-//! signs and NOT; parentheses. What can never be true for the kinds of its operands is an error
-//! here, so that the evaluator needs no rule for it and nobody waits for messages that can never match.
+//! Precedence, from lowest to highest:
+//!
+//! 1. OR
+//! 2. AND
+//! 3. `=`, `<>`, IS NULL
+//! 4. `<`, `<=`, `>`, `>=`, BETWEEN, IN, CONTAINS, STARTSWITH, ENDSWITH
+//! 5. signs and NOT
+//! 6. parentheses
+//!
+//! The parser also rejects expressions that can never be true for the types of their operands. The
+//! evaluator therefore needs no rules for them, and a consumer does not wait for messages that can
+//! never match.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +28,7 @@ use super::lexer::Lexeme;
 use super::lexer::Lexer;
 use super::lexer::Token;
 
-/// The tree of a condition.
+/// Parses a condition into a syntax tree.
 pub(super) fn parse(text: &str) -> Result<Node, Box<Expected>> {
     let mut lexer = Lexer::new(text);
     let next = lexer.next()?;
@@ -36,19 +45,19 @@ struct Parser<'a> {
     text: &'a str,
     lexer: Lexer<'a>,
     next: Lexeme<'a>,
-    /// The word before `next`.
+    /// The source text of the token before `next`.
     taken: &'a str,
-    /// Parentheses, signs and NOT that are open.
+    /// The number of enclosing parentheses, signs and NOT operators.
     depth: usize,
 }
 
-/// A tree under construction.
+/// A parsed subexpression.
 struct Operand {
-    /// Boxed, to keep the stack of nested parentheses small.
+    /// Boxed to keep stack frames small while parsing nested parentheses.
     node: Box<Node>,
-    /// Where it begins.
+    /// The byte offset at which the subexpression starts.
     at: usize,
-    /// How many operators lie above its lowest leaf.
+    /// The number of operators on the longest path to a leaf.
     height: usize,
 }
 
@@ -133,7 +142,7 @@ impl Parser<'_> {
         }
     }
 
-    /// What begins with a keyword behind its left operand.
+    /// Parses an optionally negated BETWEEN, IN or substring predicate that follows `left`.
     fn predicate(&mut self, left: Operand) -> Result<Operand, Box<Expected>> {
         let negated = self.accept(&Token::Keyword(Keyword::Not))?;
         let search = match self.next.token {
@@ -145,13 +154,13 @@ impl Parser<'_> {
             _ => return Err(self.expected_next("BETWEEN, IN, CONTAINS, STARTSWITH or ENDSWITH")),
         };
         if !matches!(left.node.kind(), Kind::Property | Kind::Text) {
-            return Err(left.expected("a property or a text"));
+            return Err(left.expected("a property or a string"));
         }
         self.advance()?;
         let at = self.next.start;
         let text = self.text()?;
         if text.is_empty() {
-            return Err(Expected::new(at, "a text that is not empty"));
+            return Err(Expected::new(at, "a non-empty string"));
         }
         let node = Node::Search { search, value: left.node, text, negated };
         Operand::new(node, left.at, left.height)
@@ -190,7 +199,7 @@ impl Parser<'_> {
         Operand::new(Node::In { property, texts, negated }, left.at, left.height)
     }
 
-    /// Signs and NOT, taken in a loop: what is not nested needs no stack.
+    /// Parses signs and NOT in a loop rather than recursively, to save stack space.
     fn unary(&mut self) -> Result<Operand, Box<Expected>> {
         let depth = self.depth;
         let mut prefixes = Vec::new();
@@ -199,7 +208,7 @@ impl Parser<'_> {
             let Some(prefix) = Prefix::of(&self.next.token) else { break self.primary()? };
             self.deeper()?;
             self.advance()?;
-            // The least integer has no positive counterpart: its sign belongs to it.
+            // `i64::MIN` has no positive counterpart, so the sign is parsed as part of the literal.
             if let (Prefix::Minus, Token::Integer(magnitude)) = (prefix, &self.next.token) {
                 let value = 0_i64.wrapping_sub_unsigned(*magnitude);
                 self.advance()?;
@@ -222,7 +231,7 @@ impl Parser<'_> {
             Token::Float(value) => Node::Literal(Literal::Float(*value)),
             Token::Integer(magnitude) => match i64::try_from(*magnitude) {
                 Ok(value) => Node::Literal(Literal::Integer(value)),
-                Err(_) => return Err(self.expected_next("an integer of 64 bits")),
+                Err(_) => return Err(self.expected_next("a 64-bit integer")),
             },
             Token::Keyword(Keyword::True) => Node::Literal(Literal::Boolean(true)),
             Token::Keyword(Keyword::False) => Node::Literal(Literal::Boolean(false)),
@@ -238,10 +247,10 @@ impl Parser<'_> {
         Ok(Operand::leaf(node, at))
     }
 
-    /// A text in quotes.
+    /// Parses a string literal.
     fn text(&mut self) -> Result<Box<str>, Box<Expected>> {
         let Token::Text(text) = &self.next.token else {
-            return Err(self.expected_next(format!("a text in quotes after {}", self.taken)));
+            return Err(self.expected_next(format!("a quoted string after {}", self.taken)));
         };
         let text = text.as_str().into();
         self.advance()?;
@@ -290,12 +299,13 @@ impl Parser<'_> {
         Expected::new(self.next.start, expected)
     }
 
-    /// Behind a whole operand; `or` is what else would have been right.
+    /// Returns the error for an unexpected token after a complete operand. `or` names the token
+    /// that is valid there in addition to an operator.
     fn expected_operator(&self, or: &str) -> Box<Expected> {
         if let Token::Identifier(name) = self.next.token
             && name.eq_ignore_ascii_case("LIKE")
         {
-            return self.expected_next("CONTAINS, STARTSWITH or ENDSWITH; there is no LIKE");
+            return self.expected_next("CONTAINS, STARTSWITH or ENDSWITH; LIKE is not supported");
         }
         self.expected_next(format!("an operator, AND, OR or {or}"))
     }
@@ -306,7 +316,8 @@ impl Operand {
         Self { node: Box::new(node), at, height: 0 }
     }
 
-    /// An operator over operands that are at most `height` high.
+    /// Creates an operator node whose tallest operand has the given `height`. Fails if the tree
+    /// would exceed the depth limit.
     fn new(node: Node, at: usize, height: usize) -> Result<Self, Box<Expected>> {
         if height == DEPTH_MAX {
             Err(too_deep(at))
@@ -326,7 +337,7 @@ impl Operand {
     }
 }
 
-/// Operands of AND or OR under construction.
+/// Collects the operands of AND or OR.
 struct List {
     nodes: Vec<Node>,
     at: usize,
@@ -352,7 +363,7 @@ impl List {
     }
 }
 
-/// What may stand before an operand, any number of times.
+/// A unary prefix operator, which may be repeated.
 #[derive(Clone, Copy)]
 enum Prefix {
     Plus,
@@ -370,7 +381,7 @@ impl Prefix {
         }
     }
 
-    /// The operand with this before it, at `at`.
+    /// Applies this operator, which starts at byte offset `at`, to `operand`.
     fn before(self, operand: Operand, at: usize) -> Result<Operand, Box<Expected>> {
         match (self, &*operand.node) {
             (Self::Plus, _) => Ok(Operand { at, ..operand }),
@@ -379,7 +390,7 @@ impl Prefix {
                 Operand::new(Node::Not(operand.node), at, operand.height)
             }
             (Self::Minus, Node::Literal(Literal::Integer(value))) => {
-                let error = || Expected::new(operand.at, "an integer of 64 bits");
+                let error = || Expected::new(operand.at, "a 64-bit integer");
                 let value = value.checked_neg().ok_or_else(error)?;
                 Ok(Operand::leaf(Node::Literal(Literal::Integer(value)), at))
             }
@@ -392,10 +403,11 @@ impl Prefix {
 }
 
 fn too_deep(at: usize) -> Box<Expected> {
-    Expected::new(at, format!("nesting at most {DEPTH_MAX} deep"))
+    Expected::new(at, format!("at most {DEPTH_MAX} levels of nesting"))
 }
 
-/// An operand that is true, false or unknown. A property is, by its text.
+/// Checks that the operand can be used as a truth value. A property can, because its string is
+/// coerced.
 fn condition(operand: Operand) -> Result<Operand, Box<Expected>> {
     match operand.node.kind() {
         Kind::Boolean | Kind::Property | Kind::Null => Ok(operand),
@@ -403,17 +415,18 @@ fn condition(operand: Operand) -> Result<Operand, Box<Expected>> {
     }
 }
 
-/// Only numbers have an order; a property may be one.
+/// Checks that the operand supports ordering. Only numbers do, and a property may contain a number.
 fn check_ordered(operand: &Operand) -> Result<(), Box<Expected>> {
     match operand.node.kind() {
         Kind::Number | Kind::Property => Ok(()),
         Kind::Boolean | Kind::Text | Kind::Null => {
-            Err(operand.expected("a number or a property to be ordered"))
+            Err(operand.expected("a number or a property in an ordering comparison"))
         }
     }
 }
 
-/// NULL equals nothing, and what is true or false equals no number and no text.
+/// Checks the operands of `=` or `<>`. Neither may be NULL, and a boolean cannot be compared with a
+/// number or a string.
 fn check_equality(left: &Operand, right: &Operand) -> Result<(), Box<Expected>> {
     if let Some(null) = [left, right].into_iter().find(|side| side.node.kind() == Kind::Null) {
         return Err(Expected::new(null.at, "IS NULL or IS NOT NULL, since nothing equals NULL"));

@@ -1,27 +1,30 @@
-//! What a condition can see of a message: the producer's properties, and what RocketMQ keeps as properties
-//! beside them, under RocketMQ's names.
+//! The message properties that a SQL92 condition can reference.
+//!
+//! These are the producer's user properties and the message fields that RocketMQ stores as system
+//! properties, under RocketMQ's names.
 
 use std::borrow::Cow;
 
 use raftmq_proto::raftmq::Message;
 
-/// Texts by name.
+/// A source of named string properties.
 pub trait Properties {
-    /// The property of that name, if it is set.
+    /// Returns the value of the property, or `None` if it is not set.
     fn property(&self, name: &str) -> Option<Cow<'_, str>>;
 }
 
-/// A message as a condition sees it.
+/// Exposes the system and user properties of a message to a condition.
 pub struct Seen<'a> {
-    /// The message.
+    /// The message to filter.
     pub message: &'a Message,
-    /// Whether it lies among the dead letters of a group.
+    /// Whether the message was read from a dead-letter topic.
     pub is_dead_letter: bool,
 }
 
 impl Properties for Seen<'_> {
     fn property(&self, name: &str) -> Option<Cow<'_, str>> {
-        // Some of those names are free for producers, where the system does not use them.
+        // A producer may use a system property's name. Its value applies if the system property is
+        // not set.
         let own = || self.message.properties.get(name).map(|text| Cow::Borrowed(text.as_str()));
         self.of_system(name).or_else(own)
     }
@@ -50,7 +53,7 @@ impl Seen<'_> {
     }
 }
 
-/// An empty field is one that was not sent.
+/// Treats an empty field as not set.
 fn set(text: &str) -> Option<Cow<'_, str>> {
     (!text.is_empty()).then_some(Cow::Borrowed(text))
 }

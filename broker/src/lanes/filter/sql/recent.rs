@@ -1,7 +1,8 @@
-//! The trees of the long conditions that were used last.
+//! A process-wide LRU cache of the syntax trees of long conditions.
 //!
-//! A tree takes up to 25 times the bytes of its text, and each pull or receive brings the text again. So requests and
-//! subscriptions keep only the text, and a tree that is no longer here is parsed again when a message is to be filtered.
+//! A tree takes up to 25 times the memory of its source text, and every pull or receive request
+//! contains the text again. Requests and subscriptions therefore keep only the text. An evicted
+//! tree is parsed again when a message has to be filtered.
 
 use std::sync::Arc;
 use std::sync::LazyLock;
@@ -11,15 +12,15 @@ use raftmq_env::sync::Mutex;
 
 use super::ast::Node;
 
-/// Bytes of the texts whose trees a process keeps: 128 of the longest.
+/// The cache capacity in bytes of source text, enough for 128 conditions of maximum length.
 const TEXT_BYTES_MAX: usize = 2 << 20;
 
-/// The trees by their text, and the bytes of these texts.
+/// The trees by source text, and the total length of these texts in bytes.
 type Trees = (LruCache<Box<str>, Arc<Node>>, usize);
 
 static TREES: LazyLock<Mutex<Trees>> = LazyLock::new(|| Mutex::new((LruCache::unbounded(), 0)));
 
-/// The tree of `source`, which `parse` makes if it is not here.
+/// Returns the cached tree of `source`, calling `parse` on a cache miss.
 pub(super) fn tree<E>(
     source: &str,
     parse: impl FnOnce() -> Result<Arc<Node>, E>,
@@ -27,7 +28,7 @@ pub(super) fn tree<E>(
     if let Some(tree) = TREES.lock().0.get(source) {
         return Ok(tree.clone());
     }
-    // Dropped after the lock.
+    // Declared before the lock guard, so that evicted trees are dropped after the lock is released.
     let (tree, mut oldest) = (parse()?, Vec::new());
     let (trees, bytes) = &mut *TREES.lock();
     if trees.put(source.into(), tree.clone()).is_none() {

@@ -1,16 +1,16 @@
-//! Each rule by example.
+//! Table-driven tests for each parsing and evaluation rule of SQL92 conditions.
 
 use std::collections::HashMap;
 
 use super::*;
 
-/// What a condition comes to.
+/// The result of evaluating a condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
     True,
     False,
     Unknown,
-    /// It ended without any.
+    /// The evaluation was aborted without a result.
     None,
 }
 
@@ -18,7 +18,8 @@ use Outcome::False;
 use Outcome::True;
 use Outcome::Unknown;
 
-/// Told apart by what callers can see: a condition, its opposite, and a test for unknown.
+/// Determines the result through the public API, by evaluating the condition, its negation and an
+/// IS NULL test.
 fn outcome(condition: &str, properties: &HashMap<String, String>) -> Outcome {
     let holds = |text: String| match Expression::parse(&text) {
         Ok(expression) => expression.matches(properties),
@@ -297,7 +298,7 @@ fn precedence() {
         ("FALSE AND FALSE OR TRUE", True),
         ("NOT FALSE AND FALSE", False),
         ("NOT (FALSE AND FALSE)", True),
-        // NOT is tighter than =: the first says that "not no" equals yes.
+        // NOT binds tighter than `=`, so the first case means `(NOT no) = yes`.
         ("NOT no = yes", True),
         ("NOT (no = yes)", True),
         ("NOT yes = no", True),
@@ -343,10 +344,10 @@ fn numbers() {
 #[test]
 fn errors_name_the_column_and_what_was_expected() {
     let value = "a property or a literal after";
-    let order = "a number or a property to be ordered, not";
+    let order = "a number or a property in an ordering comparison, not";
     let null = "IS NULL or IS NOT NULL, since nothing equals NULL";
-    let long = "a float of 64 bits";
-    let int = "an integer of 64 bits";
+    let long = "a 64-bit float";
+    let int = "a 64-bit integer";
     let end = "an operator, AND, OR or the end";
     for (text, column, expected) in [
         ("", 1, "a condition".to_owned()),
@@ -366,14 +367,14 @@ fn errors_name_the_column_and_what_was_expected() {
         ("a = NULL", 5, null.to_owned()),
         ("a <> null", 6, null.to_owned()),
         ("NULL = a", 1, null.to_owned()),
-        ("a > 'x'", 5, format!("{order} a text")),
-        ("'x' < a", 1, format!("{order} a text")),
+        ("a > 'x'", 5, format!("{order} a string")),
+        ("'x' < a", 1, format!("{order} a string")),
         ("a >= TRUE", 6, format!("{order} a condition")),
         ("a <= NULL", 6, format!("{order} NULL")),
         ("a < b < c", 1, format!("{order} a condition")),
         ("NOT a > 5", 1, format!("{order} a condition")),
-        ("a BETWEEN 'x' AND 'y'", 11, format!("{order} a text")),
-        ("a BETWEEN 1 AND 'y'", 17, format!("{order} a text")),
+        ("a BETWEEN 'x' AND 'y'", 11, format!("{order} a string")),
+        ("a BETWEEN 1 AND 'y'", 17, format!("{order} a string")),
         ("a BETWEEN NULL AND 1", 11, format!("{order} NULL")),
         ("a BETWEEN 2 AND 1", 11, "the lower bound first".to_owned()),
         ("a NOT BETWEEN 1.5 AND 1", 15, "the lower bound first".to_owned()),
@@ -382,27 +383,27 @@ fn errors_name_the_column_and_what_was_expected() {
         ("a IS 5", 6, "NULL".to_owned()),
         ("a IS NOT 5", 10, "NULL".to_owned()),
         ("a IN 'x'", 6, "(".to_owned()),
-        ("a IN ()", 7, "a text in quotes after (".to_owned()),
-        ("a IN (5)", 7, "a text in quotes after (".to_owned()),
-        ("a IN ('x',)", 11, "a text in quotes after ,".to_owned()),
+        ("a IN ()", 7, "a quoted string after (".to_owned()),
+        ("a IN (5)", 7, "a quoted string after (".to_owned()),
+        ("a IN ('x',)", 11, "a quoted string after ,".to_owned()),
         ("a IN ('x' 'y')", 11, ", or )".to_owned()),
-        ("'x' IN ('x')", 1, "a property, not a text".to_owned()),
+        ("'x' IN ('x')", 1, "a property, not a string".to_owned()),
         ("5 IN ('5')", 1, "a property, not a number".to_owned()),
         ("NOT a IN ('x')", 1, "a property, not a condition".to_owned()),
-        ("a CONTAINS b", 12, "a text in quotes after CONTAINS".to_owned()),
-        ("a STARTSWITH 5", 14, "a text in quotes after STARTSWITH".to_owned()),
-        ("a ENDSWITH ''", 12, "a text that is not empty".to_owned()),
-        ("5 CONTAINS '5'", 1, "a property or a text, not a number".to_owned()),
-        ("a LIKE 'x%'", 3, "CONTAINS, STARTSWITH or ENDSWITH; there is no LIKE".to_owned()),
-        ("a != 5", 3, "<>, which is how to say \"not equal\"".to_owned()),
-        ("a = \"x\"", 5, "a text in single quotes, or a property without quotes".to_owned()),
-        ("a * 2 > 5", 3, "no arithmetic".to_owned()),
+        ("a CONTAINS b", 12, "a quoted string after CONTAINS".to_owned()),
+        ("a STARTSWITH 5", 14, "a quoted string after STARTSWITH".to_owned()),
+        ("a ENDSWITH ''", 12, "a non-empty string".to_owned()),
+        ("5 CONTAINS '5'", 1, "a property or a string, not a number".to_owned()),
+        ("a LIKE 'x%'", 3, "CONTAINS, STARTSWITH or ENDSWITH; LIKE is not supported".to_owned()),
+        ("a != 5", 3, "<> instead of !=".to_owned()),
+        ("a = \"x\"", 5, "a single-quoted string or an unquoted property name".to_owned()),
+        ("a * 2 > 5", 3, "a comparison; arithmetic is not supported".to_owned()),
         ("a + 2 > 5", 3, end.to_owned()),
         ("f(a) = 5", 2, end.to_owned()),
-        ("a = 'x", 5, "' at the end of the text".to_owned()),
-        ("a = 'x''", 5, "' at the end of the text".to_owned()),
+        ("a = 'x", 5, "' at the end of the string".to_owned()),
+        ("a = 'x''", 5, "' at the end of the string".to_owned()),
         ("a /* = 5", 3, "*/ at the end of the comment".to_owned()),
-        ("a = 0.0", 5, "0, or a float that is not 0".to_owned()),
+        ("a = 0.0", 5, "the integer 0 or a non-zero float".to_owned()),
         ("a = 1e999", 5, long.to_owned()),
         ("a = 007", 5, "an integer without leading zeros".to_owned()),
         ("a = 9223372036854775808", 5, int.to_owned()),
@@ -410,12 +411,12 @@ fn errors_name_the_column_and_what_was_expected() {
         ("-a > 5", 2, "a number after -".to_owned()),
         ("a = -'x'", 6, "a number after -".to_owned()),
         ("5", 1, "a condition, not a number".to_owned()),
-        ("'x'", 1, "a condition, not a text".to_owned()),
-        ("a AND 'x'", 7, "a condition, not a text".to_owned()),
+        ("'x'", 1, "a condition, not a string".to_owned()),
+        ("a AND 'x'", 7, "a condition, not a string".to_owned()),
         ("5 OR a", 1, "a condition, not a number".to_owned()),
         ("NOT 5", 5, "a condition, not a number".to_owned()),
         ("NOT a = 5", 9, "a condition, not a number".to_owned()),
-        ("'x' = TRUE", 7, "a text, not a condition".to_owned()),
+        ("'x' = TRUE", 7, "a string, not a condition".to_owned()),
         ("word = 'ü€' AND ?", 17, "a property, a literal or an operator".to_owned()),
         ("ü = 5", 1, "a property, a literal or an operator".to_owned()),
         ("a = 5;", 6, "a property, a literal or an operator".to_owned()),
@@ -428,7 +429,8 @@ fn errors_name_the_column_and_what_was_expected() {
     let error = Expression::parse("ab > 'x'").unwrap_err();
     assert_eq!(
         error.to_string(),
-        "filter expression, column 6: expected a number or a property to be ordered, not a text"
+        "filter expression, column 6: expected a number or a property in an ordering comparison, \
+         not a string"
     );
 }
 
@@ -440,7 +442,8 @@ fn keywords_are_no_properties() {
     }
 }
 
-/// Deep texts are refused, wide ones are not, on a stack that is small beside a worker's.
+/// Deep conditions are rejected and wide ones are accepted, on a stack that is smaller than a
+/// worker thread's.
 #[test]
 fn depth_is_bounded() {
     let run = || {
@@ -457,7 +460,7 @@ fn depth_is_bounded() {
         }
         for open in ["(", "NOT ", "+", "- ", "+(", "a AND (b OR ", "a = ("] {
             let error = Expression::parse(&open.repeat(5000)).unwrap_err();
-            assert_eq!(error.expected, "nesting at most 128 deep", "{open}");
+            assert_eq!(error.expected, "at most 128 levels of nesting", "{open}");
         }
         for (more, matches) in [(" = word", false), (" IS NULL", false), (" <> yes", false)] {
             let chain = |count| format!("word{}", more.repeat(count));
@@ -466,7 +469,7 @@ fn depth_is_bounded() {
             assert!(Expression::parse(&chain(DEPTH_MAX + 1)).is_err());
             assert!(Expression::parse(&chain(2000)).is_err());
         }
-        // Parentheses and chains together are not deeper either.
+        // The limit also applies to parentheses combined with operator chains.
         let mixed = format!("{}word{}", "(".repeat(100), " = word)".repeat(100));
         assert!(Expression::parse(&mixed).is_ok());
         let mixed = format!("{}word{}", "(".repeat(100), " = word = word)".repeat(100));
@@ -481,9 +484,10 @@ fn depth_is_bounded() {
     thread.join().unwrap();
 }
 
-/// For people: `cargo test --release -p raftmq-broker evaluations -- --ignored --nocapture`.
+/// A manual benchmark. Run it with
+/// `cargo test --release -p raftmq-broker evaluations -- --ignored --nocapture`.
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "manual benchmark"]
 fn evaluations_per_second() {
     let condition = "region IN ('eu', 'us') AND price BETWEEN 10 AND 500 AND word <> 'x'";
     let expression = Expression::parse(condition).unwrap();
